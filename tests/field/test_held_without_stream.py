@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 from client import Headers, Response, connect, get, post
-from held_requests import Call, first_turn, hold, queue_up
+from held_requests import Call, first_turn, hold, in_thread, queue_up
 from http2_client import Http2Client
-from mock_engine import CUT, Reply, Request, events
+from mock_engine import CUT, MockEngine, Reply, Request, events
 from testbed import Router, Testbed
 from testkit import HANG_SECONDS, wait_until
 
@@ -22,6 +22,7 @@ PATH = "/v1/completions"
 ANSWER = {"choices": [{"index": 0, "text": "hello", "finish_reason": "length"}]}
 ERROR = {"error": {"message": "too long", "type": "BadRequestError", "code": 400}}
 INTERNAL_ERROR = 2
+GATEWAY_TIMEOUT = "x-envoy-expected-rq-timeout-ms"
 
 
 def completion(name: str) -> dict[str, object]:
@@ -79,7 +80,7 @@ def test_each_api_gets_whitespace_before_its_json(today: Testbed) -> None:
     for path, result in zip(bodies, waits.release(), strict=True):
         assert_kept_alive(result.result())
         assert (result.result().headers["x-request-id"], logged(waits.router, path)) == (path, (200, None))
-    assert not re.search(r'reason="hold_ended"\} [1-9]', get(f"{waits.router.url}/metrics").body.decode())
+    assert not re.search(r'reason="hold_ended".*\} [1-9]', get(f"{waits.router.url}/metrics").body.decode())
 
 
 @pytest.mark.parametrize(
@@ -147,6 +148,76 @@ def test_requests_that_cannot_be_kept_alive_keep_their_status(today: Testbed) ->
 
     waits = hold(today, dict.fromkeys((PATH, "/invocations"), respond), [over_http10, call("invalid", "/invocations")])
     assert [result.result().status for result in waits.release()] == [400, 400]
+
+
+def test_request_that_fits_no_engine_keeps_its_status(today: Testbed) -> None:
+    limit = 30_000
+    turns = [{"role": "user", "content": first_turn("a")}]
+    bodies: dict[str, dict[str, object]] = {
+        PATH: {"prompt": [[9] * 20, [10] * 8_000], "max_tokens": limit},
+        "/v1/chat/completions": {"messages": turns, "max_completion_tokens": limit},
+        "/v1/messages": {"messages": turns, "max_tokens": limit},
+        "/v1/responses": {"input": first_turn("a"), "max_output_tokens": limit},
+        "/generate": {"input_ids": [11] * 8_000, "sampling_params": {"max_new_tokens": limit}},
+        "/inference/v1/generate": {"token_ids": [12] * 8_000, "sampling_params": {"max_tokens": limit}},
+    }
+    calls = [call(path, path, {"model": "m", "user": "invalid", **body}) for path, body in bodies.items()]
+    fitting = call("a", PATH, {"model": "m", "prompt": [13] * 8_000, "max_tokens": 24_000})
+    *rejected, served = hold(today, dict.fromkeys(bodies, respond), [*calls, fitting]).release()
+    assert [(result.result().status, result.result().json()) for result in rejected] == [(400, ERROR)] * len(bodies)
+    assert_kept_alive(served.result())
+
+
+def test_retry_of_an_sdk_gets_the_status_of_any_error(today: Testbed) -> None:
+    calls = [call("invalid", headers={"x-stainless-retry-count": str(count)}) for count in range(3)]
+    first, *retries = hold(today, {PATH: respond}, calls).release()
+    assert isinstance(first.exception(), http.client.IncompleteRead)
+    assert [(result.result().status, result.result().json()) for result in retries] == [(400, ERROR)] * 2
+
+
+def test_gateways_timeout_ends_the_hold(today: Testbed) -> None:
+    calls = [call("a", headers={GATEWAY_TIMEOUT: timeout_ms}) for timeout_ms in ("200", "600000")]
+    short, long = (result.result() for result in hold(today, {PATH: respond}, calls).release())
+    assert (short.status, short.body) == (200, json.dumps(ANSWER).encode())
+    assert_kept_alive(long)
+
+
+@pytest.mark.parametrize(
+    ("more", "headers"),
+    [
+        ({"max_tokens": 30_000}, {}),
+        ({}, {"x-stainless-retry-count": "1"}),
+        ({}, {GATEWAY_TIMEOUT: "200"}),
+        ({"stream": True}, {GATEWAY_TIMEOUT: "200"}),
+    ],
+    ids=["too_long", "retry", "gateway", "gateway_with_stream"],
+)
+def test_short_hold_ends_although_earlier_ones_last(today: Testbed, more: dict[str, object], headers: Headers) -> None:
+    def metrics_during_a_hold() -> str | None:
+        """None if the machine took longer than the hold."""
+        waits = queue_up(today, {PATH: respond}, [call("early")], 20_000)
+        wait_until("the hold begins", lambda: waits.count("working_set"))
+        late = in_thread(lambda: call("late", PATH, completion("late") | more, headers)(waits.router))
+        wait_until("both are held, or the hold is over", lambda: waits.count("working_set") != 1)
+        waits.release()
+        assert late.result().status == 200
+        metrics = get(f"{waits.router.url}/metrics").body.decode()
+        return metrics if waits.count("working_set") == 1 else None
+
+    metrics = wait_until("a request leaves during a hold", metrics_during_a_hold)
+    assert 'cairn_router_queue_exits_total{reason="hold_ended",pool="m"} 1\n' in metrics
+
+
+def test_gateways_timeout_shortens_no_wait_for_an_engine(today: Testbed) -> None:
+    is_paused = False
+    engine = MockEngine(routes={"/is_paused": lambda _: Reply(200, {"is_paused": is_paused})})
+    router = today.router([engine], queue={"max_silent_wait_ms": 100, "wait_for_engine_ms": 600_000, "wait_for_pause_ms": 0})
+    is_paused = True
+    wait_until("the router notices", lambda: not router.reaches([engine]))
+    result = in_thread(lambda: router.complete(completion("a") | {"stream": True}, {GATEWAY_TIMEOUT: "200"}))
+    time.sleep(1)
+    is_paused = False
+    assert (result.result().status, b"hello" in result.result().body) == (200, True)
 
 
 def test_setting_turns_the_keep_alive_off(today: Testbed) -> None:

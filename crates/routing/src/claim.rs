@@ -29,6 +29,8 @@ pub struct Claim {
     pub deadline: Option<Micros>,
     /// The longest time for which the working set may hold the request back.
     pub max_wait: Micros,
+    /// Whether the request passes those that are still held after its `max_wait`. It never does in a pool with several tenants or classes.
+    pub may_pass_held: bool,
     /// Time that the request waited before reaching the queue.
     pub waited: Micros,
     /// Router memory that the waiting request occupies, in bytes.
@@ -56,6 +58,16 @@ impl Claim {
             ..self
         }
     }
+
+    /// The claim of a request that would fail, or lose its error, if it stayed in the queue for much longer than `longest`.
+    #[must_use]
+    pub fn held_at_most(self, longest: Micros) -> Self {
+        Self {
+            max_wait: self.max_wait.min(longest),
+            may_pass_held: true,
+            ..self
+        }
+    }
 }
 
 impl Default for Claim {
@@ -73,6 +85,7 @@ impl Default for Claim {
             is_retry: false,
             deadline: None,
             max_wait: Micros(u64::MAX),
+            may_pass_held: false,
             waited: Micros(0),
             bytes: 0,
         }

@@ -3,7 +3,7 @@
 //! and then the engine's events or an error event. SDKs retry only by status, so the keep-alive begins as late as possible.
 //!
 //! A request without a stream gets the same lines before its JSON, but only if the working set holds it. An error then breaks the
-//! connection, because SDKs take any JSON after status 200 for a success.
+//! connection, because SDKs take any JSON after status 200 for a success. An SDK's retry isn't held that long, and so gets the error.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -189,7 +189,8 @@ impl WaitingRoom {
                 exchange.journal.target(parsed.model.as_deref(), &account, None);
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
-                let until = self.engine_due(parsed.claim, parsed.streamed, Duration::ZERO, error.clone())?;
+                let longest = self.longest_wait(&request.head, parsed.streamed);
+                let until = self.engine_due(parsed.claim, longest, Duration::ZERO, error.clone())?;
                 let mut about = waiting(&request.head, &parsed, pool);
                 about.2.without_engine(error)?;
                 (about, Stage::NoEngine(request, until))
@@ -333,7 +334,8 @@ impl WaitingRoom {
                 (Offered::Failed(_, error), _) if error.pool.is_none() => return Err(seat.fail(error)),
                 (Offered::Failed(request, _), Some(due)) => Stage::NoEngine(request, due),
                 (Offered::Failed(request, error), None) => {
-                    let due = self.engine_due(seat.claim(), waiting.is_streamed, seat.waited(), error.clone());
+                    let longest = self.longest_wait(&request.head, waiting.is_streamed);
+                    let due = self.engine_due(seat.claim(), longest, seat.waited(), error.clone());
                     let due = due.map_err(|error| seat.fail(error))?;
                     seat.without_engine(error)?;
                     Stage::NoEngine(request, due)
@@ -353,9 +355,11 @@ impl WaitingRoom {
     pub(crate) async fn await_engine(&self, request: &Prepared, exchange: &Exchange) -> bool {
         let pool = &request.routing.pool.name;
         // The client may get no keep-alive meanwhile.
+        let silent_wait = self.longest_wait(&request.head, false);
         let due = self.engine_due(
             request.parsed.claim,
-            false,
+            self.longest_wait(&request.head, request.parsed.streamed)
+                .min(silent_wait),
             request.head.received.elapsed(),
             no_engine(pool),
         );
@@ -379,22 +383,26 @@ impl WaitingRoom {
         found.is_ok()
     }
 
-    /// Until when a request that has `waited` waits for an engine. Fails with `error` if it doesn't.
+    /// The longest time for which a request's connection may wait for an engine. Only a stream gets a keep-alive meanwhile.
+    fn longest_wait(&self, head: &RequestHead, is_streamed: bool) -> Duration {
+        let queue = head.queue(&self.chooser.config);
+        Duration::from_millis(if is_streamed {
+            queue.max_wait_ms
+        } else {
+            queue.max_silent_wait_ms
+        })
+    }
+
+    /// Until when a request that has `waited` of its `longest` wait waits for an engine. Fails with `error` if it doesn't.
     fn engine_due(
         &self,
         claim: Claim,
-        has_keep_alive: bool,
+        longest: Duration,
         waited: Duration,
         error: ApiError,
     ) -> Result<Instant, ApiError> {
         let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
-        let longest = match has_keep_alive {
-            true => claim.max_wait,
-            false => claim
-                .max_wait
-                .min(Micros::from_ms(self.chooser.config.queue.max_silent_wait_ms)),
-        };
-        let rest = Duration::from_micros(longest.0).saturating_sub(waited);
+        let rest = longest.saturating_sub(waited);
         let wait = Duration::from_micros(start.0).min(rest);
         let shed_after = if claim.is_sheddable { claim.ttft_slo } else { None };
         let limits = [claim.deadline, shed_after];

@@ -175,7 +175,9 @@ impl Scan {
             return is_due;
         }
         let mut admission = queue.admission(view.now, entry, exit, workers.tokens);
-        admission.is_held &= entry.hold == Hold::Possible || (exit == Exit::Turn && self.held >= Some(class));
+        let passes_held = entry.claim.may_pass_held && !queue.line().has_rivals();
+        let is_behind_held = exit == Exit::Turn && self.held >= Some(class) && !passes_held;
+        admission.is_held &= entry.hold == Hold::Possible || is_behind_held;
         if admission.is_held || workers.is_exhausted() {
             closed.insert(entry.lane, class);
         }

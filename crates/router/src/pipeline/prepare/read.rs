@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cairn_routing::Micros;
 use http::{HeaderMap, HeaderName};
 
 use super::hints::{affinity, session};
@@ -108,6 +109,11 @@ impl Preparer {
             && let Some(session) = session(&self.config, &head.headers)
         {
             request.affinity = session.to_vec();
+        }
+        if !parsed.streamed && !fields.truncates && exceeds_context(&request, &target) {
+            // The engine will probably reject the request, and that error would lose its status after a keep-alive.
+            let silent_wait = Micros::from_ms(head.queue(&self.config).max_silent_wait_ms);
+            parsed.claim = parsed.claim.held_at_most(silent_wait);
         }
         if let Some(journal) = journal {
             let sender = || parsed.sender(&request.adapter, head.queue(&self.config));
@@ -249,6 +255,14 @@ impl Parsed {
         }
         selected.or(trial.policy())
     }
+}
+
+/// Whether a prompt and its longest output leave no token of the context. Only the engine knows whether it shortens the output instead.
+fn exceeds_context(request: &RoutingRequest, target: &Target<'_>) -> bool {
+    let further = request.more_prompts.iter().map(|(_, tokens)| *tokens);
+    let prompt = further.fold(request.first_prompt_tokens, u32::max);
+    let whole = prompt.saturating_add(request.max_tokens.unwrap_or(1));
+    !request.pool.truncates && target.max_model_len().is_some_and(|max| whole >= max)
 }
 
 /// The policy in the request's header, if the configuration allows that header.

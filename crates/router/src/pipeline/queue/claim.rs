@@ -16,6 +16,10 @@ const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inferenc
 const FAIRNESS_ID: [&str; 2] = ["x-llm-d-inference-fairness-id", "x-gateway-inference-fairness-id"];
 /// Headers in which the SDKs of OpenAI and Anthropic name their timeout, in seconds.
 const TIMEOUT: [&str; 2] = ["x-stainless-read-timeout", "x-stainless-timeout"];
+/// The header in which these SDKs count their earlier attempts.
+const RETRY_COUNT: &str = "x-stainless-retry-count";
+/// The header in which Envoy names its limit for the whole response, in ms. No keep-alive extends that limit.
+const GATEWAY_TIMEOUT: &str = "x-envoy-expected-rq-timeout-ms";
 /// Last parts of the paths that an engine answers without its scheduler.
 const WITHOUT_GPU: [&str; 9] = [
     "tokenize",
@@ -200,6 +204,7 @@ pub(crate) fn claim_of(
         is_retry: false,
         waited: Micros(0),
         max_wait: Micros::from_ms(config.max_wait_ms),
+        may_pass_held: false,
         bytes: bytes as u64,
     };
     Ok((with_longest_hold(claim, config, headers, filler), own))
@@ -208,19 +213,38 @@ pub(crate) fn claim_of(
 /// Limits the hold for the working set to the time for which the client can wait.
 fn with_longest_hold(claim: Claim, config: &QueueConfig, headers: &HeaderMap, filler: Filler) -> Claim {
     let silent_wait = Micros::from_ms(config.max_silent_wait_ms);
-    match filler {
+    let number = |name| {
+        headers
+            .get(name)?
+            .to_str()
+            .ok()?
+            .trim()
+            .parse::<u32>()
+            .ok()
+            .filter(|number| *number > 0)
+    };
+    let claim = match filler {
         Filler::Lines => claim,
         Filler::Whitespace if config.keeps_json_alive() => {
             let timeout = timeout_of(headers).into_iter().chain(ttl_of(config, headers)).min();
-            claim.kept_alive(
-                silent_wait,
-                timeout.map(|time| Micros::from_seconds(time.as_secs_f64())),
-            )
+            let timeout = timeout.map(|time| Micros::from_seconds(time.as_secs_f64()));
+            let claim = claim.kept_alive(silent_wait, timeout);
+            match number(RETRY_COUNT) {
+                // An error may have broken the connection of the last attempt. This attempt has to get that error with its status.
+                Some(_) => claim.held_at_most(silent_wait),
+                None => claim,
+            }
         }
         Filler::Whitespace | Filler::Nothing => Claim {
             max_wait: silent_wait,
             ..claim
         },
+    };
+
+    match number(GATEWAY_TIMEOUT) {
+        // The other half is for the response. Any client can send the header, so it doesn't shorten the silent wait.
+        Some(timeout_ms) => claim.held_at_most(Micros::from_ms(u64::from(timeout_ms) / 2).max(silent_wait)),
+        None => claim,
     }
 }
 
@@ -252,6 +276,8 @@ mod tests {
             ("", Some((TIMEOUT[1], "60")), 45),
             ("", Some((TIMEOUT[0], "5")), 45),
             ("", Some((TIMEOUT[0], "1e15")), 3_600),
+            ("", Some((RETRY_COUNT, "0")), 3_600),
+            ("", Some((RETRY_COUNT, "1")), 45),
             ("", Some((ttl, "100s")), 3_600),
             ("trust_headers = true", Some((ttl, "100s")), 75),
             ("deadline_ms = 120000", Some((TIMEOUT[0], "600")), 90),
@@ -277,6 +303,33 @@ mod tests {
             assert_eq!(hold_ms(Filler::Whitespace), seconds * 1_000, "{settings} {header:?}");
             assert_eq!(hold_ms(Filler::Lines), config.max_wait_ms);
             assert_eq!(hold_ms(Filler::Nothing), config.max_silent_wait_ms);
+        }
+    }
+
+    #[test]
+    fn hold_leaves_half_of_a_gateways_timeout() {
+        let config = QueueConfig::default();
+        for (timeout_ms, seconds) in [
+            ("600000", 300),
+            ("15000", 45),
+            ("86400000", 3_600),
+            ("0", 3_600),
+            ("-1", 3_600),
+        ] {
+            let headers = HeaderMap::from_iter([(GATEWAY_TIMEOUT.parse().unwrap(), timeout_ms.parse().unwrap())]);
+            for (filler, seconds) in [
+                (Filler::Lines, seconds),
+                (Filler::Whitespace, seconds),
+                (Filler::Nothing, 45),
+            ] {
+                let (claim, _) =
+                    claim_of(&config, (&headers, None), TargetsConfig::default(), None, filler, 0).unwrap();
+                assert_eq!(
+                    claim.max_wait,
+                    Micros::from_ms(seconds * 1_000),
+                    "{timeout_ms} {filler:?}"
+                );
+            }
         }
     }
 
