@@ -433,6 +433,8 @@ impl PodEvents {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -444,6 +446,14 @@ mod tests {
             "/api/v1/namespaces/one/pods?labelSelector=app%3Dvllm%2Cmodel+in+%28a%2C+b%29&fieldSelector=spec.nodeName%3Dn1&limit=5"
         );
         assert_eq!(PodQuery::new("x", "", "").with(&[]), "/api/v1/pods?labelSelector=x");
+    }
+
+    #[test]
+    fn jitter_spreads_a_time_up_to_twice_its_length() {
+        let time = Duration::from_secs(8);
+        let seconds = (0..1_000).map(|_| jittered(time).as_secs());
+        // A second is left out in fewer than one of 10^50 runs.
+        assert_eq!(BTreeSet::from_iter(seconds), BTreeSet::from_iter(8..16));
     }
 
     /// An API server that responds to every request with an empty body.
