@@ -1,6 +1,10 @@
 //! Where traces go and which are sampled: the configuration first, then OpenTelemetry's environment variables.
 //!
 //! Platforms inject these variables for other programs, so a wrong value is a warning and never an error.
+//!
+//! The exporter's crate can read the URL and the timeout too, but doesn't apply them to a gRPC channel that it is given, nor the timeout
+//! to an HTTP client. Only our own channel and client have a limit for connecting, and pings that find a dead collector. They need the
+//! URL first, which also decides the protocol and TLS. And the crate would append `/v1/traces` to a URL that ends with it.
 
 use std::time::Duration;
 
@@ -168,7 +172,7 @@ fn identity(uri: &http::Uri, env: Env<'_>) -> Result<Option<Identity>, ConfigWar
     })
 }
 
-/// The time for one export. The exporter would read the variable too, but not for a client that it is given.
+/// The time for one export.
 fn timeout(env: Env<'_>) -> Duration {
     let default = OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT;
     let Some((name, text)) = first(env, TIMEOUTS) else {
