@@ -95,7 +95,7 @@ fn send_beside(bypass: Bypass, engines: usize, mut send: impl FnMut(&mut Bypasse
 /// The mean estimate of the wait for a short request, and the mean TTFT.
 ///
 /// The router sees no response, and so assumes that a response takes 10 s. A router that learns that time leaves out
-/// the prefills of other clients, and estimates only 0.3 to 0.6 of these waits (`docs/limits.md`).
+/// the prefills of other clients, and estimates only 0.3 to 0.6 of these waits.
 fn estimated_and_real_us(bypass: Bypass) -> (u64, u64) {
     let (mut estimate_us, mut measured) = (0, Vec::new());
     let fleet = send_beside(bypass, 1, |fleet| {

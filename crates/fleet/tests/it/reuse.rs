@@ -239,7 +239,7 @@ fn prompt(rng: &mut SmallRng, earlier: &[Vec<Token>]) -> Vec<Token> {
 }
 
 /// Serves random conversations. From the `learned`-th request on, each prediction must equal what the engine reports.
-/// `docs/limits.md` states what this allows.
+/// With EAGLE or chunks, up to 20 earlier predictions may be wrong, or 40 with a sliding window too.
 fn check(name: &str, config: ModelConfig, is_described: bool, learned: usize) -> Rig {
     let mut last = None;
     for seed in 0..12 {

@@ -69,7 +69,7 @@ fn knowing_the_groups_sacrifices_nobody_needs_data() {
     assert!(p99_gain_ms >= 0.0, "{p99_gain_ms}");
 }
 
-/// `docs/limits.md` states what this allows.
+/// The router's own choice may have a fifth more median latency than disaggregating every request, and half a point more misses.
 #[test]
 #[ignore = "needs CAIRN_DATA"]
 fn prompts_stay_off_decode_groups_needs_data() {

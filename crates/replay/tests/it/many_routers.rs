@@ -43,7 +43,7 @@ fn documents(per_s: f64) -> Traffic {
 fn assert_holds_with_eight(traffic: Traffic, options: Options) {
     let one = attainment(traffic, &options);
     let eight = attainment(traffic, &Options { routers: 8, ..options });
-    // The traces are short, so the routers' first estimates count much. `docs/limits.md` states this cost.
+    // The traces are short, so the routers' first estimates count much. Eight routers may lose three points.
     assert!(eight > one - 3.0, "{eight} against {one}");
 }
 

@@ -163,7 +163,7 @@ fn policy_that_refuses_requests_does_not_win_by_it() {
     );
 }
 
-/// `docs/limits.md` states what this allows.
+/// Under overload, the throughput may be 5 % below that of a load that fits in the caches.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn responses_without_streams_serve_as_much() {

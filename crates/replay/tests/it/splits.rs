@@ -52,7 +52,7 @@ fn router_beats_the_best_threshold_on_mixed_load() {
     assert!(router <= 1.03 * never, "{router:.0} ms, without splits {never:.0} ms");
 }
 
-/// `docs/limits.md` states what this allows.
+/// The mean TTFT may be 3 % above that of a router that never disaggregates.
 #[test]
 #[ignore = "needs CAIRN_DATA"]
 fn splits_cost_at_most_three_percent_on_public_traces_needs_data() {
@@ -111,7 +111,7 @@ fn attainment_on_two_networks(trace: &Trace, networks_known: bool, seed: u64) ->
     late.clone().filter(meets_slos).count() as f64 / late.count() as f64
 }
 
-/// `docs/limits.md` states what this allows.
+/// The twin knows the networks, and never uses the tenfold slower link between them.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn slow_link_costs_at_most_two_points_after_two_minutes() {
@@ -128,7 +128,7 @@ fn slow_link_costs_at_most_two_points_after_two_minutes() {
 }
 
 /// Decode engines recompute after a failed transfer, so only the times show that two of three paths are broken.
-/// `docs/limits.md` states what this allows.
+/// Routers that don't know the zones may lose ten points of SLO attainment.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn three_zones_without_paths_cost_little() {

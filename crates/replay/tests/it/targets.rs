@@ -79,7 +79,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
     for other in [named("lmetric"), named("least-tokens"), sticky] {
         let other = one(&trace, &other, &options).ttft_ms;
         best_p90 = best_p90.min(other.p90);
-        // The queue lets short prompts pass the longest prompts, which decide p99 (`docs/limits.md`).
+        // The queue lets short prompts pass the longest prompts, which decide p99. So that may be 5 % longer.
         for (ours, theirs) in [
             (kv.ttft_ms.p50, other.p50),
             (kv.ttft_ms.p90, other.p90),
@@ -104,7 +104,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
             .hit
     });
     // Each router's queue has only an eighth of the requests, so eight routers lack the half point that a single router
-    // gains from queueing (`docs/limits.md`).
+    // gains from queueing. They may lose two points of hit rate in all.
     assert!(hits.sum::<f64>() / 5.0 > kv.hit - 0.02);
     let peers = Options {
         peer_fetch: true,

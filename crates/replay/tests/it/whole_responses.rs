@@ -78,7 +78,7 @@ fn agents(seed: u64) -> (Trace, u64) {
     (trace(rows), mean)
 }
 
-/// `docs/limits.md` states what this allows.
+/// The throughput may be 6 % below that of `lmetric` or `sticky`.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn agents_that_nearly_fill_the_caches_are_served_as_by_simple_policies() {
@@ -110,7 +110,7 @@ fn mixed_lengths() -> Trace {
     trace((0..2_000).map(row).collect())
 }
 
-/// `docs/limits.md` states what this allows.
+/// With prompts of very unequal lengths, SLOs may lengthen the median end-to-end latency by a fifth.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn targets_halve_the_misses_and_hardly_lengthen_responses() {

@@ -86,7 +86,6 @@ fn medians<const N: usize>(run: impl Fn(u64) -> [f64; N]) -> [f64; N] {
 
 /// Plays a situation with and without streams. `act` returns the engines' present slowdown. The limits are for the mean errors of
 /// prefills, steps and TTFTs in the later half. None of the equal engines may count as slow for more than five seconds.
-/// `docs/limits.md` states what this allows.
 fn learns([prefill, step, ttft]: [f64; 3], change: impl Fn(&mut Scenario), act: impl Fn(&mut World) -> f64) {
     let limits = [prefill, step, ttft, 5.0];
     judge([true, false].map(|streamed| {
@@ -209,6 +208,7 @@ fn speeds_are_learned_from_long_prompts_with_short_responses() {
     learns([1.1, 1.15, 1.1], change, |_| 1.0);
 }
 
+/// Clients that are active when the router starts may make its speeds wrong by a factor of 1.9.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_are_learned_beside_requests_that_bypass_the_routers() {

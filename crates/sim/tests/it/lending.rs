@@ -104,7 +104,7 @@ fn run(scenario: &Scenario) -> (Figures, f64) {
 }
 
 /// Whether the users keep their SLOs and hits with a job, and the job gets what it would on `spare` engines of its own.
-/// `docs/limits.md` states what this allows.
+/// The users may lose five points of SLO attainment and of hit rate, and the job 15 % of its tokens.
 fn divides(engines: Engines, users: Client, job: Client, spare: usize, duration: Micros) -> (bool, String) {
     let (alone, _) = run(&scenario(engines, &[users], duration));
     let (shared, tokens) = run(&scenario(engines, &[users, job], duration));

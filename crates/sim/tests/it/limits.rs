@@ -1,4 +1,4 @@
-//! Loads at the edge of a promise, most of which other simulations leave out. Each test measures and bounds a cost that `docs/limits.md` states.
+//! Loads at the edge of a promise, most of which other simulations leave out. Each test measures and bounds a cost.
 
 use std::collections::BTreeSet;
 
@@ -72,6 +72,7 @@ fn tpot_slo_without_streams() {
     }));
 }
 
+/// Without streams, a hung engine may cost two more points of SLO attainment. It costs 0.7.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn hung_engine_without_streams() {
@@ -89,7 +90,8 @@ fn hung_engine_without_streams() {
     )]);
 }
 
-/// Half of the paths cross to another network, and are 20 times slower.
+/// Half of the paths cross to another network, and are 20 times slower. Without streams, the mean latency may be a quarter longer.
+/// It is 13 % longer, because 50 % of the requests take a slow path, instead of 1 %.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn slow_paths_without_streams() {
@@ -144,6 +146,7 @@ fn choices_in_a_disaggregated_pool() {
     )]);
 }
 
+/// Lent engines come back only as the job's responses end. The chat may lose eight points of SLO attainment, and loses 1.7 to 3.6.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn engine_fails_next_to_a_job() {
@@ -167,7 +170,8 @@ fn engine_fails_next_to_a_job() {
     }));
 }
 
-/// The conversations need over three times the caches.
+/// The conversations need over three times the caches. Of all requests, 2 % may be rejected next to an idle engine.
+/// With 80 users, that happens to 0.2 %, while 70 % are rejected in all.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn deadline_while_the_working_set_is_full() {
@@ -194,7 +198,7 @@ fn deadline_while_the_working_set_is_full() {
     }));
 }
 
-/// Both tenants have the same weight, and always have requests waiting.
+/// Both tenants have the same weight, and always have requests waiting. Each may get 40 to 60 % of the engine time.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn shares_of_unlike_tenants() {

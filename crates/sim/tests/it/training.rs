@@ -123,7 +123,7 @@ impl Job {
         });
         self.due_aborts.extend(waiting);
         assert!(self.world.settles_within(seconds(300)), "seed {}", self.seed);
-        // A wait that is too short for a stall looks like a slow engine, until that has had further requests (`docs/limits.md`).
+        // A wait that is too short for a stall looks like a slow engine, until that has had further requests. That may take 30 s.
         for _ in 0..10 {
             play(
                 &mut self.world,

@@ -27,7 +27,7 @@ pub enum Rule {
     Slack,
     /// A deadline refuses no request that an idle engine could serve in time.
     Deadline,
-    /// The same for an idle engine that the router takes for slow. `docs/limits.md` has two causes: prompts that have lost their prefixes,
+    /// The same for an idle engine that the router takes for slow. That has two causes: prompts that have lost their prefixes,
     /// and slow decode steps before the first measured prefill.
     DeadlineWhileSlow,
     /// A full queue refuses only if it is set to, and then the lowest class and the largest tenant.
@@ -64,7 +64,6 @@ impl Rule {
     ];
 
     /// Rules that rest on a router's estimates or on a twin run have outliers.
-    /// `docs/limits.md` and `docs/groups.md` state them.
     fn holds(self) -> Holds {
         match self {
             Self::OverdueShare | Self::FairShare | Self::LightClient | Self::DeadlineWhileSlow | Self::NotSlow => {

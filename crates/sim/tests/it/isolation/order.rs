@@ -19,7 +19,6 @@ const OVERTAKEN_MAX: Micros = seconds(90);
 /// A request that leaves within this time after another one hasn't been passed.
 const SAME_MOMENT: Micros = Micros::from_ms(100);
 /// Twice the share of overdue requests, because routers only estimate engine time.
-/// `docs/limits.md` states this bound.
 const OVERDUE_SHARE_MAX: f64 = 0.2;
 /// A prompt whose prefill takes longer may wait for slack: for this multiple of its prefill, and at most for this time.
 const LONG_PREFILL: Micros = Micros::from_ms(300);

@@ -15,7 +15,6 @@ use crate::world::{Call, World, seconds};
 
 const WINDOW: Micros = seconds(80);
 /// One tenant may get this multiple of another's engine time, because routers only estimate it.
-/// `docs/limits.md` states both bounds.
 const UNFAIRNESS_MAX: f64 = 1.5;
 /// Estimates are less exact in a DP group, whose ranks share their steps.
 const UNFAIRNESS_MAX_IN_GROUP: f64 = 1.75;
@@ -122,7 +121,7 @@ fn of_client<'a>(calls: &'a [&Call], client: usize) -> impl Iterator<Item = &'a 
 }
 
 /// Whether only engine time decides between two clients, and the first can use any room that its rival gets.
-/// `docs/limits.md` promises no share to other clients.
+/// `limits::shares_of_unlike_tenants` covers tenants with a TTFT SLO, cache hits or longer prompts.
 fn competes(client: &Client, rival: &Client) -> bool {
     let rival_tokens = if rival.is_unique() { rival.tokens() } else { 0 };
     client.claim.tenant != rival.claim.tenant

@@ -162,7 +162,7 @@ fn end_streams(twin: &mut Scenario) -> bool {
     has_changed && twin.changes.is_empty()
 }
 
-/// Only the queue of `kv` knows classes. Lent engines come back too late for a fault (`docs/limits.md`).
+/// Only the queue of `kv` knows classes. Lent engines come back too late for a fault.
 fn add_job(twin: &mut Scenario) -> bool {
     let has_job = twin.clients.iter().any(|client| client.claim.class < 0);
     let claim = Claim {

@@ -22,7 +22,7 @@ fn with_slots(engines: usize, max_loras: u32, routers: usize, step_s: f64) -> Wo
 }
 
 /// Four engines with two slots each get 120 requests in 12 s. Each response takes 2 s.
-/// `docs/limits.md` states what this allows.
+/// There are as many adapters as slots, and a fifth of the requests may wait for one.
 fn sharing_slots(seed: u64, routers: usize, output: u32, omits_usage: bool) -> (bool, String) {
     let step_s = 2.0 / f64::from(output);
     let client = Client {

@@ -96,7 +96,7 @@ fn served_after(probes: u32, users: Claim, count: usize) -> usize {
     Run::new(world, 0, &[users], seconds(25)).of(0).served()
 }
 
-/// `docs/limits.md` states what this allows.
+/// A few requests with a tight TPOT SLO may cost lower classes 30 % of their throughput for the next 25 s.
 #[test]
 fn one_probe_does_not_throttle_the_fleet() {
     let variants = [

@@ -71,6 +71,7 @@ fn peak(engines: usize, per_s: f64, routers: usize, token_ms: u64) -> Run {
     Run::new(fleet(&settings, engines, config, &[]), 1, &[chats], seconds(180))
 }
 
+/// The end-to-end p99 may be 1.5 times that without SLOs.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn peak_sacrifices_no_responses() {
@@ -120,7 +121,8 @@ fn queue_keeps_the_throughput_of_conversations() {
     judge([(48, 1), (32, 1), (48, 2), (48, 4)].map(|(users, routers)| {
         let [on, off] = [Some(QueueLimits::default()), None].map(|queue| conversations(users, routers, queue));
         let figures = format!("{users} users, {routers} routers: served and p99 {on:.2?}, and {off:.2?} without queue");
-        // Short turns go first, so first turns may wait longer than without the queue. `docs/limits.md` states both factors.
+        // Short turns go first, so first turns may wait longer than without the queue.
+        // Their TTFT p99 may double, or be 2.5 times as long with several routers. The throughput may fall by a tenth.
         let factor = if routers > 1 { 2.5 } else { 2.0 };
         let is_prompt = on.1 <= factor * off.1 + 1.0;
         (10 * on.0 >= 9 * off.0 && is_prompt, figures)

@@ -39,7 +39,7 @@ fn served(mut world: World, clients: &[Client]) -> usize {
     world.calls[earlier..].iter().filter(|call| call.is_served()).count()
 }
 
-/// `docs/limits.md` states what this allows.
+/// The queue may cost 7 % of the throughput.
 #[test]
 fn short_responses_keep_all_slots_busy() {
     let variants = [
