@@ -27,6 +27,8 @@ class FaultyTier:
         self.client: Any = redis.Redis.from_url(f"redis://127.0.0.1:{self.port}", password=password, protocol=2)
         self.lock = threading.Lock()
         self.armed: tuple[bytes, int, Callable[[bytes], object], Future[object]] | None = None
+        # Whether the last armed fault has begun.
+        self.has_struck = threading.Event()
         self.fillers = 0
         self.process = Process("tier", self.command(directory / "config", password, memory_mib), directory)
         self.open_relay()
@@ -68,6 +70,7 @@ class FaultyTier:
     def before(self, command: str, fault: Callable[[bytes], object], skip: int = 0) -> Future[object]:
         """Lets `skip` commands of this name pass, and holds all others until `fault` has run with the key of the next one."""
         done: Future[object] = Future()
+        self.has_struck.clear()
         self.armed = (command.encode(), skip, fault, done)
         return done
 
@@ -79,6 +82,8 @@ class FaultyTier:
             if skip:
                 self.armed = (command, skip - 1, fault, done)
                 return
+
+            self.has_struck.set()
             try:
                 result = fault(key)
                 self.armed = None

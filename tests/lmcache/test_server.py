@@ -81,9 +81,19 @@ def late_load(fleet, prompt, skip):
 
 def eviction(fleet, prompt, skip):
     filled = fleet.tier.before("SET", fleet.tier.fill, skip)
-    fleet.engine.call("store", next(prompt_numbers), prompt[1])
-    while not filled.done():
+
+    def has_begun():
+        fleet.engine.call("store", next(prompt_numbers), prompt[1])
+        return fleet.tier.has_struck.wait(1)
+
+    def has_ended():
         fleet.engine.load(*prompt)
+        return filled.done()
+
+    # A store may never reach the tier. LMCache doesn't repeat a failed write.
+    # It also skips chunks that have left its L1, which each load empties.
+    wait_until("the server to write to the tier", has_begun)
+    wait_until("the tier to be filled", has_ended, pause=0)
     filled.result()
     assert fleet.tier.client.info()["evicted_keys"]
 
