@@ -106,6 +106,12 @@ class Http2Client:
             if readable:
                 self._receive()
 
+    def answer_pings(self) -> None:
+        """The server closes a connection that leaves a ping unanswered for 20 s."""
+        if select.select([self._socket], [], [], 0)[0]:
+            self._receive()
+        self.wait("the answers to be written", lambda: True)
+
     def close(self) -> None:
         self._socket.close()
 

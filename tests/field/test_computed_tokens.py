@@ -31,7 +31,8 @@ class Site:
         for name in ("sound", "changing"):
             (bed.folder / name).write_text(f"key-of-{name:0>32}")
             tenants.append({"name": name, "api_key_file": str(bed.folder / name)})
-        self.router: Router = bed.cluster([bed.engine()], tenant=tenants)
+        # A prompt whose token ids are late is routed by its content, and the cause of its computed tokens may then be unknown.
+        self.router: Router = bed.cluster([bed.engine()], tenant=tenants, tokenize_budget_ms=2_000)
         self.rng, self.ids = random.Random(1), itertools.count()
         self.system = words(self.rng, 600)
         functions = [{"name": f"f{at}", "description": words(self.rng, 40), "parameters": {}} for at in range(TURNS)]

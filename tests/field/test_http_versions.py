@@ -275,10 +275,16 @@ def test_slow_readers_delay_nobody_and_stop_their_engine(today):
 def test_unread_own_responses_hold_no_places(today):
     router = today.router([MockEngine()])
     # These requests would take all 32,768 places.
-    unread = [Http2Client(router.url, window=0) for _ in range(32)]
-    for client in unread:
+    unread = []
+    for _ in range(32):
+        client = Http2Client(router.url, window=0)
+        unread.append(client)
         streams = [client.open("GET", "/livez") for _ in range(1_024)]
         client.wait("the heads", lambda streams=streams: all(stream.status for stream in streams))
+        # On a busy machine, this loop takes longer than the router keeps a silent connection.
+        for each in unread:
+            each.answer_pings()
+
     # The memory for such responses is used up, so all but a connection's own eight end with their heads.
     assert sum(stream.is_over for stream in streams) == 1_024 - 8
     other = Http2Client(router.url)

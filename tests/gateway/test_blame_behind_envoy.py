@@ -39,7 +39,7 @@ def test_broken_prefill_engine_is_avoided_and_its_decode_engine_is_not(site):
         assert router.reaches([decode])
         return [found["worker"] for found in router.status()["findings"] if found["check"] == "failing"]
 
-    assert wait_until("the finding", failing) == [f"{broken.url}#0"]
+    assert wait_until("the finding", failing) == [f"{broken.url}#0"], f"the decode engine is {decode.url}: {router.status()}"
 
 
 def test_rank_of_the_decode_engine_does_not_reach_the_prefill_engine(site):
