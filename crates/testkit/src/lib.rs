@@ -28,6 +28,7 @@ pub mod resp;
 pub mod rig;
 mod search;
 pub mod sources;
+mod tally;
 pub mod tls;
 mod wait;
 
@@ -37,6 +38,7 @@ pub use metrics::metric;
 pub use process::{Process, child_process, free_port};
 pub use rustix::process::Signal;
 pub use search::{SeedSearch, seeds};
+pub use tally::Tally;
 pub use wait::{Check, HANG, bounded, eventually, eventually_blocking, with_frozen_clock};
 
 /// Asserts that a text contains each of the parts.

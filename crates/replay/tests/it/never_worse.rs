@@ -7,7 +7,7 @@ use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_replay::{Options, Run};
 use cairn_routing::PolicyConfig;
-use cairn_testkit::seeds;
+use cairn_testkit::{Tally, seeds};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
@@ -230,13 +230,21 @@ fn with_memory(options: Options, memory: Memory, token_s: f64) -> Options {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn few_drawn_loads_are_lost_and_many_won() {
+    let tally = Tally::of_search("LOADS");
     let (mut count, mut lost, mut won) = (0u64, 0, 0);
     for seed in seeds("LOADS", 0..100) {
         count += 1;
         let (options, kinds) = draw(seed);
         let [ours, plain] = &both(&trace(seed, &kinds), &options);
-        won += u64::from(is_clearly_worse(plain, ours, &options));
-        if is_clearly_worse(ours, plain, &options) {
+        let is_won = is_clearly_worse(plain, ours, &options);
+        let is_lost = is_clearly_worse(ours, plain, &options);
+        if let Some(tally) = &tally {
+            tally.count("the load is won", is_won);
+            tally.count("the load isn't lost", !is_lost);
+        }
+
+        won += u64::from(is_won);
+        if is_lost {
             lost += 1;
             let Options {
                 engines,
@@ -251,10 +259,13 @@ fn few_drawn_loads_are_lost_and_many_won() {
         }
     }
     eprintln!("{lost} of {count} loads lost, {won} won");
-    // The README promises one lost load in a hundred. A sample may exceed that by two standard deviations.
-    let promised = count as f64 / 100.0;
-    let lost_max = (promised + 2.0 * promised.sqrt()).round().max(1.0) as u64;
-    assert!(lost <= lost_max && won >= count / 10);
+
+    if tally.is_none() {
+        // The README promises one lost load in a hundred. A sample may exceed that by two standard deviations.
+        let promised = count as f64 / 100.0;
+        let lost_max = (promised + 2.0 * promised.sqrt()).round().max(1.0) as u64;
+        assert!(lost <= lost_max && won >= count / 10);
+    }
 }
 
 /// The router has only seen short responses, so its estimates show no harm in a large batch.

@@ -5,7 +5,7 @@ use cairn_index::WorkerId;
 use cairn_numbers::{median, quantile};
 use cairn_routing::{Micros, QueueLimits};
 
-use crate::scenario::{Dice, judge, seeds};
+use crate::scenario::{Dice, Tally, judge, seeds};
 use crate::world::{Request, Settings, World, keys, seconds};
 
 const TOKEN_S: f64 = 200e-6;
@@ -209,14 +209,24 @@ fn depth_is_found_with_random_arrivals() {
         queued / direct
     };
     let runs = Vec::from_iter(seeds("DEPTH", 0..9).map(|seed| cases.map(|case| ratio(seed, case))));
-    judge(cases.iter().enumerate().map(|(at, case)| {
-        let ratios = Vec::from_iter(runs.iter().map(|run| run[at]));
-        let [p50, p75] = [0.5, 0.75].map(|at| quantile(ratios.iter().copied(), at).unwrap());
-        (
-            p50 < 2.6 && p75 < 3.5,
-            format!("{case:?}: TTFT p90 relative to no queue: {ratios:.2?}"),
-        )
-    }));
+
+    let [p50_max, p75_max] = [2.6, 3.5];
+    if let Some(tally) = Tally::of_search("DEPTH") {
+        for (at, ratio) in runs.iter().flat_map(|run| run.iter().enumerate()) {
+            for bound in [p50_max, p75_max] {
+                tally.count(&format!("case {at} is below {bound}"), *ratio < bound);
+            }
+        }
+    } else {
+        judge(cases.iter().enumerate().map(|(at, case)| {
+            let ratios = Vec::from_iter(runs.iter().map(|run| run[at]));
+            let [p50, p75] = [0.5, 0.75].map(|at| quantile(ratios.iter().copied(), at).unwrap());
+            (
+                p50 < p50_max && p75 < p75_max,
+                format!("{case:?}: TTFT p90 relative to no queue: {ratios:.2?}"),
+            )
+        }));
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ pub mod load;
 
 use cairn_routing::{Claim, Micros, QueueLimits, Targets};
 
-use crate::scenario::{Arrivals, Client, Gate, Holds, Limit, judge, seeds};
+use crate::scenario::{Arrivals, Client, Gate, Holds, Limit, Tally, judge, seeds};
 use crate::world::{policy, seconds};
 use load::{Figures, JOB, Layout, Load};
 
@@ -32,7 +32,7 @@ fn four_loads(change: impl Fn(Load) -> Load) {
         ("bursts", Load::new(2_000, BURSTS)),
         ("memory", Load::new(2_000, BURSTS).short_of_memory()),
     ];
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("HEADROOM");
     for seed in seeds("HEADROOM", 0..1) {
         for (name, load) in loads {
             let (is_met, figures) = meets_target(name, &change(Load { seed, ..load }));
@@ -106,7 +106,7 @@ fn learned_slots_keep_headroom() {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn random_jobs_leave_headroom() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("HEADROOM");
     for seed in seeds("HEADROOM", 0..4) {
         let load = Load::draw(seed);
         let (is_met, figures) = meets_target(&format!("seed {seed}"), &load);
@@ -236,17 +236,24 @@ fn queue_beats_a_plain_balancer_and_a_fixed_limit() {
             tokens_per_s: mean(|run| run.tokens_per_s),
         }
     });
-    judge([
-        (plain.in_time < 0.5, format!("least requests: {plain:.3?}")),
-        (
-            limited.in_time >= 0.9,
-            format!("the same, with 96 open requests: {limited:.3?}"),
-        ),
-        (
-            queued.in_time >= 0.9 && queued.tokens_per_s >= 0.97 * limited.tokens_per_s,
-            format!("Cairn: {queued:.3?}"),
-        ),
-    ]);
+
+    let is_as_good = |queued: &Figures, limited: &Figures| {
+        queued.in_time >= 0.9 && queued.tokens_per_s >= 0.97 * limited.tokens_per_s
+    };
+    if let Some(tally) = Tally::of_search("HEADROOM") {
+        for [_, limited, queued] in &runs {
+            tally.count("the target is met", is_as_good(queued, limited));
+        }
+    } else {
+        judge([
+            (plain.in_time < 0.5, format!("least requests: {plain:.3?}")),
+            (
+                limited.in_time >= 0.9,
+                format!("the same, with 96 open requests: {limited:.3?}"),
+            ),
+            (is_as_good(&queued, &limited), format!("Cairn: {queued:.3?}")),
+        ]);
+    }
 }
 
 /// The chat's demand is steady, so it holds most of the room that it needs.

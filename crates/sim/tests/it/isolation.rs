@@ -177,7 +177,7 @@ fn job_takes_an_engine_that_a_higher_class_cannot_use() {
 
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("QUEUE");
     let mut tried = 0;
     for seed in seeds_with_shapes("QUEUE", 1..4) {
         tried += 1;

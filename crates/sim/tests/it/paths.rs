@@ -193,7 +193,7 @@ fn check(plan: &Plan, gate: &mut Gate) {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn bad_paths_are_avoided_named_and_used_after_repair() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("PATHS");
     for seed in seeds("PATHS", 0..12) {
         check(&draw(seed), &mut gate);
     }

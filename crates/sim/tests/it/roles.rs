@@ -192,8 +192,8 @@ fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
 
 /// Compares each fleet with its twin. Returns the results of the fleets.
 #[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
-fn assert_like_twins(plans: impl Iterator<Item = Plan>) -> Vec<Results> {
-    let (mut gate, mut results) = (Gate::default(), Vec::new());
+fn assert_like_twins(mut gate: Gate, plans: impl Iterator<Item = Plan>) -> Vec<Results> {
+    let mut results = Vec::new();
     for plan in plans {
         let [own, twin] = [true, false].map(|decode_serves_whole| run(&plan, decode_serves_whole));
         println!("{plan:?}\n  {own:.2?}\n  {twin:.2?}");
@@ -218,7 +218,7 @@ fn assert_like_twins(plans: impl Iterator<Item = Plan>) -> Vec<Results> {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn unlike_roles_cost_no_time_and_no_engines() {
-    assert_like_twins(seeds("ROLES", 0..SEEDS).map(Plan::draw));
+    assert_like_twins(Gate::of_search("ROLES"), seeds("ROLES", 0..SEEDS).map(Plan::draw));
 }
 
 const RECIPE: Plan = Plan {
@@ -246,7 +246,7 @@ fn almost_unused_prefill_role_asks_for_no_more_engines() {
         decode_step_tokens: 1_536,
         ..RECIPE
     };
-    let results = assert_like_twins((0..5).map(|seed| Plan { seed, ..plan }));
+    let results = assert_like_twins(Gate::default(), (0..5).map(|seed| Plan { seed, ..plan }));
     let is_almost_unused = |results: &&Results| (1..64).contains(&results.splits) && !results.had_backlog;
     assert!(results.iter().filter(is_almost_unused).count() >= 3, "{results:?}");
 }

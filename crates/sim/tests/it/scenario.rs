@@ -18,7 +18,7 @@ use cairn_index::{DegradedReason, Role, SyncState};
 use cairn_routing::Micros;
 
 use crate::world::{Settings, World};
-pub use cairn_testkit::seeds;
+pub use cairn_testkit::{Tally, seeds};
 use clients::Senders;
 pub use clients::{Arrivals, Client, Limit, Texts};
 pub use dice::{Dice, seeds_with_shapes};

@@ -138,8 +138,7 @@ fn run(mut scenario: Scenario, name: &str) -> Results {
 /// Compares each scenario with its twin under `least-requests`.
 /// `docs/limits.md` states the bounds.
 #[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
-fn assert_like_least_requests(scenarios: impl Iterator<Item = Scenario>) {
-    let mut gate = Gate::default();
+fn assert_like_least_requests(mut gate: Gate, scenarios: impl Iterator<Item = Scenario>) {
     for scenario in scenarios {
         let seed = scenario.settings.seed;
         let [kv, least] = ["kv", "least-requests"].map(|policy| run(scenario.clone(), policy));
@@ -160,7 +159,7 @@ fn assert_like_least_requests(scenarios: impl Iterator<Item = Scenario>) {
 
 #[test]
 fn kv_is_never_much_worse_than_least_requests() {
-    assert_like_least_requests(seeds("SICK", 0..SEEDS).map(draw));
+    assert_like_least_requests(Gate::of_search("SICK"), seeds("SICK", 0..SEEDS).map(draw));
 }
 
 /// The load fits one engine, and the busiest engine becomes slow. Only a comparison with other engines shows that.
@@ -206,7 +205,7 @@ fn engine_with_the_hot_prefix_becomes_slow() {
             "seed {seed}: the fault hits no engine with the prefix"
         );
     }
-    assert_like_least_requests((0..5).map(scenario));
+    assert_like_least_requests(Gate::default(), (0..5).map(scenario));
 }
 
 #[test]

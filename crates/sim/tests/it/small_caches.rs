@@ -5,7 +5,7 @@ use cairn_fleet::{POOL, Router};
 use cairn_index::Role;
 use cairn_routing::{Claim, Micros, WaitReason};
 
-use crate::scenario::{Arrivals, Client, Dice, Engines, Scenario, Texts, seeds};
+use crate::scenario::{Arrivals, Client, Dice, Engines, Scenario, Tally, Texts, seeds};
 use crate::world::{Outcome, World, seconds};
 
 const BLOCK: u32 = 16;
@@ -129,8 +129,15 @@ fn conversations_keep_small_caches() {
         computations.push(times);
     }
     // Conversations that evict each other are computed in each of their turns. A burst at the start can cause that for a while.
-    let mean = computations.iter().sum::<f64>() / computations.len() as f64;
-    assert!(mean < 2.0, "{computations:.2?}");
+    let times_max = 2.0;
+    if let Some(tally) = Tally::of_search("SMALL") {
+        for times in computations {
+            tally.count("computed less than twice", times < times_max);
+        }
+    } else {
+        let mean = computations.iter().sum::<f64>() / computations.len() as f64;
+        assert!(mean < times_max, "{computations:.2?}");
+    }
 }
 
 /// Shared prefixes take a third of the cache, which the routers can only learn from losses.

@@ -57,7 +57,7 @@ fn same_plan_gives_the_same_run() {
 
 #[test]
 fn no_seed_breaks_a_rule_of_targets() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("TARGETS");
     let mut tried = 0;
     for seed in seeds_with_shapes("TARGETS", 1..4) {
         tried += 1;

@@ -119,7 +119,7 @@ fn draw(seed: u64) -> Scenario {
 #[test]
 #[ignore = "slow; twelve runs for each seed"]
 fn ordinary_differences_change_no_random_load() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("TWINS");
     for seed in seeds("TWINS", 0..5) {
         println!("seed {seed}");
         let scenario = draw(seed);

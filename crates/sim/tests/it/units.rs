@@ -117,7 +117,7 @@ fn plans() -> impl Iterator<Item = Plan> {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_keeps_the_throughput_of_sequences() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("UNITS");
     for plan in plans() {
         // `docs/limits.md` states the tenth that the queue may cost.
         let [queued, direct] = [true, false].map(|has_queue| plan.served(has_queue));
@@ -175,7 +175,7 @@ fn sequences_cause_no_needless_rejection() {
             Some(Outcome::Refused(_))
         )
     };
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("UNITS");
     for plan in plans() {
         // Equal responses without a stream don't tell the time of a prefill from that of the decode steps (`docs/limits.md`).
         let holds = if plan.streamed {

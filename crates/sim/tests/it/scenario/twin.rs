@@ -3,19 +3,15 @@
 //! Any difference gives a run other random events. So a twin that seems worse is repeated with other arrivals, and the means decide.
 #![expect(clippy::print_stdout, reason = "the figures are for whoever repeats a seed")]
 
-use std::fs::File;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
-use std::io::Write;
-use std::path::Path;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::LazyLock;
 
 use cairn_fleet::POOL;
 use cairn_numbers::quantile;
 use cairn_routing::Micros;
-use cairn_testkit::seeds;
+use cairn_testkit::{Tally, seeds};
 
 use super::audit::MeanLoad;
-use super::gate::outliers_by_chance;
 use super::{Dice, Difference, Engines, Scenario};
 use crate::world::{Call, Outcome, World};
 
@@ -27,8 +23,6 @@ const HIT_LOSS_MAX: f64 = 0.04;
 const HIT_LOSS_BESIDE_NEW_JOB_MAX: f64 = 0.15;
 /// The share of all scenarios that one seed of [`check_in_the_soak`] compares with a twin.
 const CHOSEN_SHARE: f64 = 0.1;
-/// The number of twins that this share gives, rounded down.
-const TWINS_PER_SEED: usize = 70;
 
 /// What the clients of a scenario measure, apart from background jobs. A call that is still open counts as if it ended with the run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -167,7 +161,7 @@ impl<'a> Original<'a> {
 }
 
 /// The search `TWINS_OF_ALL` has seeds only in the soak. Each seed chooses some of the scenarios that any simulation plays. They have to
-/// equal a twin with two random differences, except for the outliers that any bound has. A single seed allows no outlier.
+/// equal a twin with two random differences. The soak counts those that don't, because any bound has outliers.
 pub(super) fn check_in_the_soak(scenario: &Scenario, world: &World) {
     static SEEDS: LazyLock<Vec<u64>> = LazyLock::new(|| seeds("TWINS_OF_ALL", 0..0).collect());
     if !world.calls.is_empty() {
@@ -183,38 +177,17 @@ pub(super) fn check_in_the_soak(scenario: &Scenario, world: &World) {
         let dice = &mut Dice::new(hasher.hash_one((seed, scenario.to_string())));
         if dice.chance(CHOSEN_SHARE) {
             let pair = Difference::pair(&scenario, dice);
-            let is_equal = Original::of_search(&scenario).equals_twin(&pair);
-            println!("twin with {pair:?} is equal: {is_equal:?}");
-            if is_equal == Some(false) {
-                let test = std::thread::current().name().unwrap_or_default().to_owned();
-                let outliers = add_outlier(&format!(
-                    "{pair:?} matter in {test}; CAIRN_TWINS_OF_ALL_ONLY={seed} repeats that"
-                ));
-                let allowed = match SEEDS.len() {
-                    1 => 0,
-                    seeds => outliers_by_chance(TWINS_PER_SEED * seeds),
-                };
-                assert!(
-                    outliers.lines().count() <= allowed,
-                    "at most {allowed} twins may differ:\n{outliers}"
-                );
+            let Some(is_equal) = Original::of_search(&scenario).equals_twin(&pair) else {
+                continue;
+            };
+
+            println!("twin with {pair:?} is equal: {is_equal}; CAIRN_TWINS_OF_ALL_ONLY={seed} repeats that");
+            match Tally::of_search("TWINS_OF_ALL") {
+                Some(tally) => tally.count_across_tests("a scenario equals its twin", is_equal),
+                None => assert!(is_equal, "{pair:?} matter"),
             }
         }
     }
-}
-
-/// Adds a line to the outliers of this run of the tests, and returns them all. With nextest, each test is a process of its own.
-fn add_outlier(line: &str) -> String {
-    static RUN: LazyLock<String> = LazyLock::new(|| {
-        std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| RandomState::new().hash_one(()).to_string())
-    });
-    println!("{line}");
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    std::fs::create_dir_all(folder).unwrap();
-    let path = folder.join(format!("twin-outliers-{}.txt", *RUN));
-    let mut file = File::options().create(true).append(true).open(&path).unwrap();
-    file.write_all(format!("{line}\n").as_bytes()).unwrap();
-    std::fs::read_to_string(path).unwrap()
 }
 
 /// The engines of a world that a simulation has built by itself.

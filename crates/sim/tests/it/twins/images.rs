@@ -94,7 +94,7 @@ fn images_cost_nothing_with_copies_tiers_and_faults() {
         (Situation::Fault(Fault::Fail(0.1)), 0.5),
         (Situation::Fault(Fault::Reject), 0.5),
     ];
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("TWINS");
     for seed in seeds("TWINS", 0..situations.len() as u64) {
         let (situation, crowding) = situations[seed as usize % situations.len()];
         println!("seed {seed}: {situation:?}");

@@ -71,7 +71,7 @@ fn draw(seed: u64) -> Scenario {
 #[test]
 #[ignore = "slow; five minutes of overload in each run"]
 fn differences_cost_no_random_overload_its_working_set() {
-    let mut gate = Gate::default();
+    let mut gate = Gate::of_search("TWINS");
     for seed in seeds("TWINS", 0..2) {
         println!("seed {seed}");
         let scenario = draw(seed);
