@@ -31,6 +31,7 @@ PROXIES = {name.lower(): value for name, value in isolate().items() if name.uppe
 def pytest_addoption(parser):
     parser.addoption("--soak", action="store_true", help="also run the long tests")
     parser.addoption("--full", action="store_true", help="run the long tests at their full size, and all their cases")
+    parser.addoption("--part", action="append", help="run only the tests of this part; may be repeated")
     parser.addoption("--newest-vllm", action="store_true", help="test the vLLM of tests/real/setup_newest.sh")
     parser.addoption("--pictures", action="store_true", help="draw the console's pictures in docs/images")
 
@@ -43,6 +44,12 @@ def pytest_configure(config):
 def case_of(item):
     """The id of a test's parameters."""
     return item.callspec.id if hasattr(item, "callspec") else None
+
+
+def part_of(item):
+    """The name in a test's closest marker `part`, or else that of its folder. So each test is in exactly one part."""
+    marker = item.get_closest_marker("part")
+    return marker.args[0] if marker else item.path.parent.name
 
 
 @pytest.hookimpl(wrapper=True)
@@ -58,6 +65,9 @@ def pytest_pycollect_makeitem(name, obj):
 
 def pytest_collection_modifyitems(config, items):
     def is_left_out(item):
+        if config.getoption("part") and part_of(item) not in config.getoption("part"):
+            return True
+
         is_long = any(map(item.get_closest_marker, SOAK_MARKERS))
         is_full = any(case_of(item) not in mark.kwargs.get("but", ()) for mark in item.iter_markers("full"))
         return (is_long and not config.getoption("soak")) or (is_full and not config.getoption("full"))

@@ -68,7 +68,7 @@ jobs:
         uses: actions/upload-artifact@v4
         with:
           name: soak
-          path: tests/soak.txt
+          path: tests/soak*.txt
 
   # What a newcomer types, on a machine without nextest or fixtures.
   newcomer:

@@ -102,6 +102,7 @@ def test_unannounced_files_are_found_without_a_watch(today: Testbed, tmp_path: P
 
 
 @pytest.mark.soak
+@pytest.mark.part("alone")
 def test_million_files_get_credit_within_the_charts_memory(today: Testbed, tmp_path: Path, mounts: Mounts) -> None:
     """No router announces the prompts. The chart requests 2 KiB a file, and the kernel takes 1 KiB for a watch."""
     files = 1_000_000

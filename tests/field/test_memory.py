@@ -111,6 +111,7 @@ def test_index_memory_does_not_follow_the_log(churn):
 
 
 @pytest.mark.soak
+@pytest.mark.part("memory")
 @pytest.mark.timeout(6 * 3_600)
 def test_memory_levels_off_in_a_day_of_200_engines(churn, pytestconfig):
     """The whole day needs --full. Memory grows until the log is first purged, after 90 s, so the first two thirds must take longer."""

@@ -13,6 +13,8 @@ import pytest
 import yaml
 from testkit import ROOT, run, tool
 
+pytestmark = pytest.mark.part("deploy")
+
 CHART = ROOT / "deploy" / "helm" / "cairn"
 
 PICKER = ["picker.enabled=true", "networkPolicy.gateways[0].podSelector.matchLabels.app=gateway"]

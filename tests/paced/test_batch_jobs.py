@@ -16,7 +16,7 @@ import pytest
 from paced_engines import KINDS, Deployment
 from paced_fleet import Fleet, Rejected, tokens
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.part("paced-slos")]
 
 COSTS = {"step_base_s": 0.072, "prefill_token_s": 2.8e-4, "prefill_pair_s": 3e-8, "decode_sequence_s": 4e-4, "decode_context_s": 3e-7}
 QUEUE = {

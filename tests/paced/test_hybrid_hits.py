@@ -16,6 +16,8 @@ from paced_fleet import Fleet, tokens
 from pacing import COSTS, Layer
 from testkit import cairn_binary, wait_until
 
+pytestmark = pytest.mark.part("paced-hits")
+
 REQUESTS = 120
 # The share of all prompt tokens by which predicted and reported cached tokens may differ.
 ERROR_MAX = 0.02

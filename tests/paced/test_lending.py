@@ -14,7 +14,7 @@ import pytest
 from paced_engines import Deployment
 from paced_fleet import Fleet, Rejected, tokens
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.part("paced-slos")]
 
 COSTS = {"step_base_s": 0.1, "prefill_token_s": 8.3e-4, "prefill_pair_s": 0, "decode_sequence_s": 1e-3, "decode_context_s": 0}
 ENGINE = Deployment(COSTS, capacity_tokens=12_000, slots=32, max_batched_tokens=512, max_model_len=4_096)

@@ -11,7 +11,7 @@ from roles import Process
 from testbed import Testbed
 from testkit import Port, cairn_binary, check_no_rejected_events, wait_until
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.part("paced-routers")]
 
 # The engines of `cairn up --load`.
 COSTS = {"step_base_s": 0.03, "prefill_token_s": 2.4e-4, "prefill_pair_s": 7.6e-9, "decode_sequence_s": 4e-5, "decode_context_s": 2.2e-7}

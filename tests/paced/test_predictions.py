@@ -16,6 +16,7 @@ def median_error(replies, predicted, real):
 
 
 @pytest.mark.soak
+@pytest.mark.part("paced-slos")
 @pytest.mark.full(but=["qwen3-32b-bf16-2xh100-True-vllm", "llama-70b-fp8-4xh100-False-sglang", "deepseek-r1-fp8-8xh200-False-vllm"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("profile", "curve"), DEPLOYMENTS)

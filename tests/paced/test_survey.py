@@ -96,6 +96,7 @@ def sglang_router(engines, folder):
 
 
 @pytest.mark.soak
+@pytest.mark.part("paced-routers")
 @pytest.mark.full(but=["agent-vllm-sglang_router", "chat-sglang-round_robin", "unique-vllm-round_robin"])
 @pytest.mark.parametrize("router", ["round_robin", "sglang_router"])
 @pytest.mark.parametrize("kind", KINDS)

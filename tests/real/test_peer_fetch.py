@@ -25,7 +25,7 @@ from paced_engines import need_vllm_release
 from processes import MODEL, Engine, call_json, free_ports, wait_until
 from test_vllm_directory import kill
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.part("real-newest")]
 # The answer in a conversation completes a block. Other answers are only compared.
 ANSWER_TOKENS = 40
 COMPARED_TOKENS = 8

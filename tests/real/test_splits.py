@@ -22,6 +22,8 @@ from load import tokens
 from paced_engines import vllm_release
 from processes import HERE, MODEL, Cluster, Engine, Process, call, call_json, free_ports, wait_until
 
+pytestmark = pytest.mark.part("real-newest")
+
 LENGTHS = (5_500, 6_500, 7_500)
 ATTEMPTS = 5
 MOONCAKE_DIR = os.environ.get("CAIRN_MOONCAKE_DIR") or str(testkit.CACHE / "mooncake")
@@ -264,6 +266,7 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
 
 
 @pytest.mark.soak
+@pytest.mark.part("real")  # Its tier runs only on the oldest vLLM.
 @pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")
 def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
     """The engines have the manual's flags for P/D with a tier, without the directory, and what a CPU needs."""

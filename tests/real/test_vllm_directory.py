@@ -17,7 +17,7 @@ from paced_engines import need_vllm_release
 from processes import BLOCK, MODEL, VLLM_DIR, Engine, call_json, wait_until
 from test_splits import ROLES, engine, jaeger, root_of_whole_trace  # noqa: F401
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.part("real-newest")]
 # 8,192 tokens on the GPU, and as many in the buffer.
 SIZES = {"kv_mib": 17, "one_layer": True}
 BUFFER_BYTES = 4 << 20

@@ -1,8 +1,12 @@
 //! One step of `verify` or part of the soak: what it needs, and how it runs.
 
+pub mod figures;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
+
+use anyhow::Context;
 
 use crate::step::{Priority, Step, Steps};
 use crate::tools::{command, pytest, skip_unmet_needs, target};
@@ -170,7 +174,7 @@ impl<'a> Runner<'a> {
                 if !self.is_full {
                     tests.env("CAIRN_SEARCH_SECONDS", seconds.to_string());
                 }
-                step.run(&mut tests)
+                self.run_search(name, search, step, &mut tests)
             }
             Action::Script(usual, full) => {
                 let line = if self.is_full { full } else { usual };
@@ -182,6 +186,18 @@ impl<'a> Runner<'a> {
             },
             Action::Links => links::check(root),
         }
+    }
+
+    /// The tests judge their invariants, and count the misses of their other bounds.
+    fn run_search(&self, name: &str, search: &str, step: &mut Step, tests: &mut Command) -> anyhow::Result<()> {
+        let tally = target(self.root).join(format!("tally-{name}.txt"));
+        std::fs::write(&tally, "").with_context(|| format!("writing {}", tally.display()))?;
+
+        let invariants = step.run(tests.env(format!("CAIRN_{search}_TALLY"), &tally));
+
+        let counts = std::fs::read_to_string(&tally).with_context(|| format!("reading {}", tally.display()))?;
+        let figures = figures::record(self.root, name, &counts);
+        invariants.and(figures)
     }
 
     fn run_ignored(&self, step: &mut Step, filter: &str) -> anyhow::Result<()> {

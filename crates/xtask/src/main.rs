@@ -38,7 +38,7 @@ enum Task {
     Verify(verify::VerifyArgs),
     /// Apply automatic lint fixes and format the code
     Fix,
-    /// Run the long tests: seed searches, crash tests, figures, old releases and the index comparison
+    /// Run the long tests: seed searches, crash tests, figures, real engines and the index comparison
     Soak(soak::SoakArgs),
     /// Install the Helm chart on a Kubernetes cluster, and test upgrades and faults
     Kube {

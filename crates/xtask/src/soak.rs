@@ -1,11 +1,9 @@
 //! `cargo xtask soak`: the long tests, which run once for each release.
 
-mod inputs;
 mod parts;
 mod report;
 mod results;
 mod seeds;
-mod test_modules;
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -26,12 +24,9 @@ pub struct SoakArgs {
     /// Run only these parts
     #[arg(value_parser = PossibleValuesParser::new(parts::all().map(|part| part.0)))]
     parts: Vec<String>,
-    /// Only print the last result of each part, and fail if one is stale, red or missing
-    #[arg(long)]
+    /// Only print the last result of each part, and fail unless all have passed on one commit
+    #[arg(long, conflicts_with = "parts")]
     report: bool,
-    /// Leave out the parts whose last result is green and still holds
-    #[arg(long)]
-    resume: bool,
     /// Run the searches without a time budget, and the measurements at their full size
     #[arg(long)]
     full: bool,
@@ -44,15 +39,15 @@ const BUSY_AT_ONCE: usize = 2;
 
 /// Runs the chosen parts, and records each result at once.
 pub fn run(root: &Path, args: &SoakArgs) -> anyhow::Result<()> {
-    let reports = report::judge(root, parts::all())?;
-    if args.report {
-        return report::print(&reports);
-    }
-    refuse_overrides(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
-    let is_due = |name: &str| !args.resume || reports.iter().any(|each| each.part == name && each.fault.is_some());
     let is_named = |name: &str| args.parts.is_empty() || args.parts.iter().any(|part| part == name);
+    let chosen = Vec::from_iter(parts::all().filter(|part| is_named(part.0)));
+    if args.report {
+        return report::print(root, &chosen).and(report::check_one_commit(root, &chosen));
+    }
+
+    refuse_overrides(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
     let soak = Soak {
-        chosen: parts::all().filter(|part| is_named(part.0) && is_due(part.0)).collect(),
+        chosen,
         commit: results::tested_commit(root),
         runner: Runner {
             is_full: args.full,
@@ -62,14 +57,14 @@ pub fn run(root: &Path, args: &SoakArgs) -> anyhow::Result<()> {
         written: Mutex::new(Ok(())),
     };
     soak.prepare();
+
     let began = Instant::now();
     soak.run_parts();
     let minutes = began.elapsed().as_secs().div_ceil(60);
+
     let summary = soak.runner.steps.summary();
     soak.written.into_inner().unwrap_or_else(PoisonError::into_inner)?;
-    let mut reports = report::judge(root, parts::all())?;
-    reports.retain(|each| is_named(each.part));
-    let report = report::print(&reports);
+    let report = report::print(root, &soak.chosen);
     say(&format!("This run took {minutes} minutes after its builds."));
     report.and(summary)
 }

@@ -193,8 +193,7 @@ impl Step {
         say(&format!("{}| {line}", self.name));
         let text = line.trim_matches([' ', '=']);
         let is_pytest_count = line.starts_with('=') && text.starts_with(char::is_numeric);
-        // The tests of old releases must fail, and pytest counts them as `xfailed`.
-        if is_pytest_count && !text.contains(" passed") && !text.contains(" xfailed") {
+        if is_pytest_count && !text.contains(" passed") {
             self.status = Status::Skipped;
         }
         let marks = ["SKIPPED", "FAIL", "ERROR tests", "TIMEOUT [", "Summary ["];
@@ -274,13 +273,6 @@ mod tests {
             ["SKIPPED [1] no helm", "2 passed, 1 skipped in 1s"]
         );
         assert!(steps.summary().is_err());
-    }
-
-    #[test]
-    fn suite_of_expected_failures_passes() {
-        let steps = Steps::default();
-        steps.run("suite", |step| step.run(Command::new("echo").arg("= 7 xfailed =")));
-        assert_eq!(steps.done()[0].status, Status::Passed);
     }
 
     #[test]

@@ -60,7 +60,7 @@ const STAGES: &[&[&[Check]]] = &[
         &[("clippy", &[], Run("cargo clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings"))],
         &[
             ("scripts", &["install"], Pytest("tests/lint")),
-            ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
+            ("deploy", &["install"], Pytest("tests/deploy tests/kube --part deploy")),
         ],
     ],
     // It keeps both cores busy by itself.
@@ -68,7 +68,7 @@ const STAGES: &[&[&[Check]]] = &[
     // The long steps begin first, so that none runs alone at the end.
     &[
         &[("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal"))],
-        &[("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py tests/kube/test_volumes.py"))],
+        &[("kube", &["install", "build"], Pytest("tests/kube --part kube"))],
         &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
         &[("real", &["install", "install-vllm", "build"], Pytest("tests/real"))],
         &[("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile"))],
@@ -136,7 +136,7 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
 pub fn kube(root: &Path, tests: &[String]) -> anyhow::Result<()> {
     let args = VerifyArgs {
         steps: vec!["kube".into()],
-        runner_args: vec!["tests/kube/test_chart.py".into(), "-k".into(), tests.join(" or ")],
+        runner_args: vec!["--part=deploy".into(), "-k".into(), tests.join(" or ")],
         no_python: false,
     };
     run(root, &args)

@@ -1,6 +1,7 @@
 //! The parts of the soak, by what they need of the machine. Each names the steps of `verify` that it needs.
 //!
 //! Long parts come first in their list, so that none runs alone at the end.
+//! `--part` selects Python tests by their marker `part`. A test without that marker is in the part that has its folder's name.
 
 use crate::check::Action::{IdleRustTests, Longer, OnTrace, Pytest, Run, Script, Search, SoakRustTests};
 use crate::check::Check;
@@ -49,22 +50,17 @@ pub const COMPUTING: &[Check] = &[
 /// These parts mostly wait, and check times that a busy neighbour would distort.
 #[rustfmt::skip]
 pub const WAITING: &[Check] = &[
-    ("paced-slos", PACED, Pytest("tests/paced/test_batch_jobs.py tests/paced/test_lending.py tests/paced/test_predictions.py --soak -m soak")),
-    ("paced-routers", PACED, Pytest("tests/paced/test_survey.py tests/paced/test_live_trials.py --soak -m soak")),
-    ("forecasts", PYTHON, Pytest("tests/field/test_forecasts.py --soak -m soak")),
-    ("kube", PYTHON, Pytest("tests/kube --soak -m soak")),
-    ("reference", PYTHON, Pytest("tests/reference --soak -m soak")),
+    ("paced-slos", PACED, Pytest("tests/paced --soak -m soak --part paced-slos")),
+    ("paced-routers", PACED, Pytest("tests/paced --soak -m soak --part paced-routers")),
+    ("forecasts", PYTHON, Pytest("tests/field --soak -m soak --part forecasts")),
+    ("kube", PYTHON, Pytest("tests/kube --soak -m soak --part kube")),
+    ("reference", PYTHON, Pytest("tests/reference --soak -m soak --part reference")),
     // Two runs, because the hit rate of a single run of the policy `random` can deviate by two percentage points.
     ("live-replay", &["build"], OnTrace(
         "cargo xtask run bench live --speed 10 --runs 2 --within 2 --trace", "mooncake_conversation_10min.jsonl.gz"
     )),
-    // The tests on paced engines that no other part has.
-    ("paced", PACED, Pytest(
-        "tests/paced --soak -m soak --ignore=tests/paced/test_batch_jobs.py --ignore=tests/paced/test_lending.py \
-         --ignore=tests/paced/test_predictions.py --ignore=tests/paced/test_survey.py --ignore=tests/paced/test_live_trials.py \
-         --ignore=tests/paced/test_hybrid_hits.py --ignore=tests/paced/test_recipes.py"
-    )),
-    ("real-small-cache", VLLM, Pytest("tests/real/test_small_cache.py --soak -m soak")),
+    ("paced", PACED, Pytest("tests/paced --soak -m soak --part paced")),
+    ("real-small-cache", VLLM, Pytest("tests/real --soak -m soak --part real-small-cache")),
     ("cluster-faults", RUST, Longer("cairn", "faults", "CAIRN_SOAK", ["1", "1"])),
     ("index-faults", RUST, Longer("cairn-index-node", "faults", "CAIRN_CRASH_ROUNDS", ["20", "20"])),
     ("log-damage", RUST, Longer("cairn-raft-store", "damage", "CAIRN_TORN_STEP", ["7", "1"])),
@@ -75,47 +71,31 @@ pub const WAITING: &[Check] = &[
 /// These parts run on real time and keep a core busy. They bear a neighbour that does the same.
 #[rustfmt::skip]
 pub const BUSY: &[Check] = &[
-    // The tests on real vLLM that no other part has.
-    ("real", VLLM, Pytest(
-        "tests/real --soak -m soak --ignore=tests/real/test_splits.py --ignore=tests/real/test_vllm_directory.py \
-         --ignore=tests/real/test_continuation.py --ignore=tests/real/test_hub_models.py --ignore=tests/real/test_media_names.py \
-         --ignore=tests/real/test_small_cache.py --ignore=tests/real/test_peer_fetch.py"
-    )),
-    ("paced-recipes", PACED, Pytest("tests/paced/test_recipes.py --newest-vllm --soak -m soak")),
-    ("real-newest", VLLM, Pytest(
-        "tests/real/test_splits.py tests/real/test_vllm_directory.py --newest-vllm --soak -m soak \
-         --deselect=tests/real/test_splits.py::test_trace_shows_a_hit_in_the_cpu_tier"
-    )),
-    ("real-peers", VLLM, Pytest("tests/real/test_peer_fetch.py --newest-vllm --soak -m soak")),
-    // Its tier runs only on the oldest vLLM.
-    ("real-cpu-tier", VLLM, Pytest("tests/real/test_splits.py::test_trace_shows_a_hit_in_the_cpu_tier --soak -m soak")),
-    ("real-models", VLLM, Pytest("tests/real/test_continuation.py tests/real/test_hub_models.py tests/real/test_media_names.py --soak -m soak")),
-    ("paced-hits", PACED, Pytest("tests/paced/test_hybrid_hits.py --newest-vllm --soak -m soak -n 2")),
-    ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak -n 2 --dist loadfile")),
-    ("dialects", &["install", "install-vllm", "install-sglang", "install-dialects", "build"], Pytest("tests/dialects --soak -m soak")),
+    ("real", VLLM, Pytest("tests/real --soak -m soak --part real")),
+    ("real-newest", VLLM, Pytest("tests/real --soak -m soak --part real-newest --newest-vllm")),
+    ("paced-recipes", PACED, Pytest("tests/paced --soak -m soak --part paced-recipes --newest-vllm")),
+    ("paced-hits", PACED, Pytest("tests/paced --soak -m soak --part paced-hits --newest-vllm -n 2")),
+    ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak --part lmcache -n 2 --dist loadfile")),
+    ("dialects", &["install", "install-vllm", "install-sglang", "install-dialects", "build"], Pytest("tests/dialects --soak -m soak --part dialects")),
     ("last-release", PYTHON, Script(
         "tests/last_release/compare.sh --seed {seed} --seconds 420", "tests/last_release/compare.sh --seed {seed} --seconds 3600"
     )),
-    ("last-release-proof", PYTHON, Pytest("tests/last_release --soak -m soak")),
+    ("last-release-proof", PYTHON, Pytest("tests/last_release --soak -m soak --part last_release")),
     // With debug assertions, new inputs for property tests, and one process for all tests of a program.
     ("cargo-test", &["build-debug"], Run("cargo test --workspace --no-fail-fast")),
-    // All long Python tests that no other part has.
     ("field", PYTHON, Pytest(
-        "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/reference \
-         --ignore=tests/dialects --ignore=tests/last_release --ignore=tests/field/test_memory.py --ignore=tests/field/test_forecasts.py \
-         --ignore=tests/field/test_directory_hosts.py"
+        "tests --soak -m soak --part field --part clients --part console --part deploy --part gateway --part lint --part manual"
     )),
-    ("memory", PYTHON, Pytest("tests/field/test_memory.py --soak -m soak")),
-    ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),
+    ("memory", PYTHON, Pytest("tests/field --soak -m soak --part memory")),
     verify::FIGURES,
 ];
 
-/// These parts measure speed, or hold cargo's lock.
+/// These parts need an idle machine, or hold cargo's lock.
 #[rustfmt::skip]
 pub const ALONE: &[Check] = &[
     verify::DOCS,
     ("calibration", RUST, IdleRustTests),
-    ("million-files", PYTHON, Pytest("tests/field/test_directory_hosts.py --soak -m soak")),
+    ("alone", PYTHON, Pytest("tests --soak -m soak --part alone")),
     ("comparison", &["build-comparison"], Run("cargo run --release --locked --manifest-path tests/comparison/Cargo.toml -- --only huge --strict")),
 ];
 
@@ -126,6 +106,8 @@ pub fn all() -> impl Iterator<Item = &'static Check> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::tools::output;
 
@@ -159,17 +141,29 @@ mod tests {
         }
     }
 
+    /// Whether pytest with these arguments runs the long tests that a file has in this part.
+    fn selects(line: &str, file: &Path, part: &str) -> bool {
+        let words = Vec::from_iter(line.split_whitespace());
+        file.starts_with(words[0]) && words.windows(2).any(|pair| pair == ["--part", part])
+    }
+
     #[test]
-    fn each_ignored_file_has_a_part_of_its_own() {
-        let lines = all().filter_map(|part| match part.2 {
+    fn each_long_python_test_has_exactly_one_part() {
+        let lines = Vec::from_iter(all().filter_map(|part| match part.2 {
             Pytest(line) => Some(line),
             _ => None,
-        });
-        let words = Vec::from_iter(lines.flat_map(str::split_whitespace));
-        let ignored = Vec::from_iter(words.iter().filter_map(|word| word.strip_prefix("--ignore=")));
-        assert!(!ignored.is_empty());
-        for path in ignored {
-            assert!(words.contains(&path), "{path}");
+        }));
+
+        for file in output(&crate::root(), "find tests -name test_*.py").unwrap().lines() {
+            let text = std::fs::read_to_string(crate::root().join(file)).unwrap();
+            let marked = text
+                .split("mark.part(\"")
+                .skip(1)
+                .filter_map(|rest| rest.split('"').next());
+            for part in marked.chain(file.split('/').nth(1)) {
+                let runs = lines.iter().filter(|line| selects(line, Path::new(file), part));
+                assert_eq!(runs.count(), 1, "the part `{part}` of {file}");
+            }
         }
     }
 }

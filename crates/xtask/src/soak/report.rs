@@ -1,104 +1,100 @@
-//! Whether the recorded result of each part of the soak is green, and still holds for these files.
+//! Whether the recorded results of the soak are green.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::ensure;
 
-use super::inputs::Inputs;
 use super::results;
-use super::test_modules::TestModules;
 use crate::check::Check;
+use crate::check::figures::Figures;
 use crate::step::say;
 
-/// The recorded result of a part, and why it doesn't count if it doesn't.
-pub struct PartReport {
-    pub part: &'static str,
-    result: String,
-    pub fault: Option<String>,
-}
+/// Prints the last result of each part, with its figures. Fails if a result is red or missing.
+pub fn print(root: &Path, parts: &[&Check]) -> anyhow::Result<()> {
+    let results = results::read(root)?;
+    let figures = Figures::read(root)?;
 
-/// Judges the last run of each part.
-pub fn judge(root: &Path, parts: impl Iterator<Item = &'static Check>) -> anyhow::Result<Vec<PartReport>> {
-    let mut results = results::read(root)?;
-    let modules = TestModules::read(root)?;
-    let mut reports = Vec::new();
-    for (part, _, action) in parts {
-        let result = results.remove(*part).unwrap_or_default();
-        let inputs = Inputs::of(root, action)?;
-        let fault = fault(&result, |commit| {
-            let mut changed = inputs.changed_since(root, commit)?;
-            changed.retain(|path| !modules.is_unread(action, path));
-            Some(changed)
-        });
-        reports.push(PartReport { part, result, fault });
+    let mut faulty = Vec::new();
+    for (part, ..) in parts {
+        let mut result = results.get(*part).cloned().unwrap_or_default();
+        if let Some(fault) = fault(&result) {
+            result = format!("[{fault}] {result}");
+            faulty.push(*part);
+        }
+        say(results::row(part, &result).trim_end());
+        figures.lines(part).for_each(|line| say(&format!("    {line}")));
     }
-    Ok(reports)
-}
 
-/// Prints each result. Fails if one is stale, red or missing.
-pub fn print(reports: &[PartReport]) -> anyhow::Result<()> {
-    for PartReport { part, result, fault } in reports {
-        let fault = fault.as_ref().map(|fault| format!("[{fault}] ")).unwrap_or_default();
-        say(results::row(part, &format!("{fault}{result}")).trim_end());
-    }
-    let faults = reports.iter().filter(|report| report.fault.is_some()).count();
     ensure!(
-        faults == 0,
-        "{faults} of {} parts are stale, red or missing; `cargo xtask soak --resume` runs those",
-        reports.len()
+        faulty.is_empty(),
+        "these parts are red or missing: {}",
+        faulty.join(" ")
+    );
+    Ok(())
+}
+
+/// Fails unless all parts have tested the same commit, without further changes.
+pub fn check_one_commit(root: &Path, parts: &[&Check]) -> anyhow::Result<()> {
+    let results = results::read(root)?;
+    let commits = BTreeSet::from_iter(parts.iter().filter_map(|part| results.get(part.0)?.split(' ').next()));
+    let is_commit = |commit: &&str| commit.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ensure!(
+        commits.len() == 1 && commits.iter().all(is_commit),
+        "the parts have tested {commits:?}; commit your changes, and run the whole soak"
     );
     Ok(())
 }
 
 /// A result has the form `COMMIT STATUS in N s, REMARKS`.
-fn fault(result: &str, changed_since: impl Fn(&str) -> Option<Vec<String>>) -> Option<String> {
-    let (commit, outcome) = result.split_once(' ').unwrap_or_default();
+fn fault(result: &str) -> Option<&'static str> {
+    let (_, outcome) = result.split_once(' ').unwrap_or_default();
     if outcome.is_empty() || outcome.starts_with("Skipped") {
-        return Some("missing".to_owned());
-    }
-    if !results::has_passed(result) {
-        return Some("red".to_owned());
-    }
-    if outcome.contains("with skips") {
-        return Some("missing: some tests were skipped".to_owned());
-    }
-    match changed_since(commit).as_deref() {
-        None => Some("stale: the tested files are in no commit of this repository".to_owned()),
-        Some([]) => None,
-        Some([path]) => Some(format!("stale: {path} has changed")),
-        Some(paths) => Some(format!("stale: {} files have changed", paths.len())),
+        Some("missing")
+    } else if !results::has_passed(result) {
+        Some("red")
+    } else if outcome.contains("with skips") {
+        Some("missing: some tests were skipped")
+    } else {
+        None
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::parts;
     use super::*;
 
     #[test]
-    fn only_a_green_result_with_unchanged_inputs_counts() {
-        let changed_since = |commit: &str| match commit {
-            "same" => Some(Vec::new()),
-            "older" => Some(vec!["Cargo.lock".to_owned()]),
-            _ => None,
-        };
+    fn only_a_result_without_skips_or_repeats_is_green() {
         for (result, expected) in [
-            ("same Passed in 5 s", None),
-            ("same Passed in 5 s, with skips", Some("missing")),
-            ("same Passed in 5 s, with flaky tests", Some("red")),
-            ("same Failed in 5 s: cause", Some("red")),
-            ("same Skipped in 0 s", Some("missing")),
+            ("a Passed in 5 s", None),
+            ("a Passed in 5 s, with skips", Some("missing")),
+            ("a Passed in 5 s, with flaky tests", Some("red")),
+            ("a Failed in 5 s: cause", Some("red")),
+            ("a Skipped in 0 s", Some("missing")),
             ("", Some("missing")),
-            ("older Passed in 5 s", Some("stale")),
-            ("same-dirty Passed in 5 s", Some("stale")),
         ] {
-            let fault = fault(result, changed_since);
-            assert_eq!(fault.as_deref().and_then(|text| text.split(':').next()), expected);
-            let report = PartReport {
-                part: "part",
-                result: result.to_owned(),
-                fault,
-            };
-            assert_eq!(print(&[report]).is_ok(), expected.is_none(), "{result}");
+            assert_eq!(
+                fault(result).and_then(|text| text.split(':').next()),
+                expected,
+                "{result}"
+            );
+        }
+    }
+
+    #[test]
+    fn whole_soak_needs_one_commit_without_changes() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        std::fs::create_dir(root.join("tests")).unwrap();
+        let parts = Vec::from_iter(parts::all().take(2));
+
+        for (commits, is_whole) in [(["a", "a"], true), (["a", "b"], false), (["a-dirty", "a-dirty"], false)] {
+            for (part, commit) in parts.iter().zip(commits) {
+                results::write(root, part.0, format!("{commit} Passed in 5 s")).unwrap();
+            }
+            assert_eq!(check_one_commit(root, &parts).is_ok(), is_whole, "{commits:?}");
         }
     }
 }

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use anyhow::Context;
 
+use crate::check::figures;
 use crate::tools::{commit, output};
 
-pub const FILE: &str = "tests/soak.txt";
+const FILE: &str = "tests/soak.txt";
 const HEAD: &str = "# The last run of each part of `cargo xtask soak`: commit, result and duration.\n";
 
 /// What the file says about each part.
@@ -43,9 +44,12 @@ pub fn row(part: &str, result: &str) -> String {
     format!("{part:18} {result}")
 }
 
-/// The commit under test, with `-dirty` if any other file differs from it.
+/// The commit under test, with `-dirty` if a file differs from it that the soak doesn't write.
 pub fn tested_commit(root: &Path) -> String {
-    let changes = output(root, &format!("git status --porcelain -- . :!{FILE}"));
+    let changes = output(
+        root,
+        &format!("git status --porcelain -- . :!{FILE} :!{}", figures::FILE),
+    );
     match commit(root) {
         Some(commit) if changes.is_some_and(|changes| changes.is_empty()) => commit,
         Some(commit) => commit + "-dirty",
