@@ -1,5 +1,5 @@
 //! Compares Cairn's defaults with a plain load balancer on drawn loads: `least-requests` without a queue. The start of each
-//! load counts too. `docs/limits.md` states what may be lost.
+//! load counts too. About one load in a hundred may be clearly worse: 2 of 300 were. No load has DP groups.
 //!
 //! `CAIRN_LOADS_SEEDS=600` sets the number of loads, and `CAIRN_LOADS_FIRST` the first seed.
 
@@ -124,6 +124,7 @@ fn figures(run: &Run) -> [f64; 3] {
     [run.e2e_ms.mean, run.ttft_ms.p90, run.goodput.unwrap().request_share]
 }
 
+/// Five points less SLO attainment, a quarter more mean latency, or twice the TTFT p90 plus 1 s.
 fn is_clearly_worse(one: &Run, other: &Run, options: &Options) -> bool {
     let [[mean, ttft, share], [other_mean, other_ttft, other_share]] = [one, other].map(figures);
     let is_slower = mean > 1.25 * other_mean + 100.0;
@@ -350,6 +351,7 @@ fn loose_tpot_slo_crowds_no_decode_worker() {
     assert_not_worse(&trace(3, &[questions]), &options);
 }
 
+/// The TTFT p90 may be twice that of a plain balancer.
 #[test]
 fn short_prompts_do_not_herd_on_one_pipeline() {
     let chats = Traffic {
@@ -363,7 +365,7 @@ fn short_prompts_do_not_herd_on_one_pipeline() {
 
 #[test]
 fn pipeline_gets_enough_mixed_prompts() {
-    // Requests wait while a router measures the depth.
+    // Requests wait while a router measures the depth. The ratio compares the TTFT p90 with that of a plain balancer.
     for (stages_known, ratio_max) in [(true, 1.5), (false, 3.0)] {
         let options = Options {
             stages_known,

@@ -191,7 +191,7 @@ fn depth_is_found_soon() {
 }
 
 /// Bursts and gaps disturb the probes. All requests count, including those that wait until the depth is found.
-/// `docs/limits.md` states the cost.
+/// The TTFT p90 may be 3.5 times that without a queue, and a quarter of the runs may exceed that. The worst of 54 runs had 3.4.
 #[test]
 fn depth_is_found_with_random_arrivals() {
     let cases = deep(Case {

@@ -37,7 +37,7 @@ fn four_loads(change: impl Fn(Load) -> Load) {
         for (name, load) in loads {
             let (is_met, figures) = meets_target(name, &change(Load { seed, ..load }));
             println!("seed {seed}, {figures}");
-            // The headroom has a margin of two standard deviations, so some bursts exceed it (`docs/limits.md`).
+            // The headroom has a margin of two standard deviations, so some bursts exceed it: in 13 of 400 runs of a DP group.
             let holds = if name == "bursts" {
                 Holds::Usually
             } else {
@@ -74,7 +74,8 @@ fn ranks_of_a_dp_group_keep_headroom() {
     four_loads(|load| Load { layout, ..load });
 }
 
-/// In these seeds, an early burst exceeds the headroom, and the job then shares the group no more. `docs/limits.md` states what this allows.
+/// In these seeds, an early burst exceeds the headroom, and the job then shares the group no more.
+/// That can last for over 15 minutes. The job may lose half of its tokens, and its waves may make 5 % of the chat late.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn late_burst_in_a_dp_group_costs_a_job_half_of_its_tokens() {
@@ -114,14 +115,14 @@ fn random_jobs_leave_headroom() {
         if !is_met {
             println!("{load:?}");
         }
-        // `docs/limits.md` says that only most loads are held to it.
+        // Only most loads meet it: 20 of 200 didn't. The worst had 70 % of the chat in time, or 30 % of the tokens.
         gate.record(seed, "the target is met", Holds::Mostly, is_met);
     }
     gate.assert_passes();
 }
 
 /// Each burst needs a third of the slots, or of the memory: far more than the floor.
-/// `docs/limits.md` states what this allows.
+/// So 85 % of the chat in time is enough, instead of 90 %.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn headroom_grows_to_the_bursts_of_another_router() {
@@ -141,7 +142,7 @@ fn headroom_grows_to_the_bursts_of_another_router() {
     }));
 }
 
-/// A twelfth of each worker's slots would be rounded to none. `docs/limits.md` states the lower attainment.
+/// A twelfth of each worker's slots would be rounded to none. With four slots, 80 % of the chat in time is enough, instead of 90 %.
 #[test]
 fn small_workers_keep_their_share_of_a_slot() {
     let load = Load {
@@ -277,7 +278,7 @@ fn job_that_starts_later_gets_the_spare_slots() {
     )]);
 }
 
-/// `docs/limits.md` states what this allows.
+/// Headroom for a class that sends nothing may cost a job 7 % of its tokens, or 12 % with four slots in each engine.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn silent_class_leaves_little_idle() {
@@ -326,7 +327,7 @@ fn burst_with_an_slo_does_not_wait_for_slots_to_be_learned() {
 }
 
 /// The responses have one token, so load reports show few of them running.
-/// `docs/limits.md` states what this allows.
+/// The job may get 15 % fewer tokens than with known slots.
 #[test]
 fn short_responses_fill_unknown_slots() {
     let mut known = Load {

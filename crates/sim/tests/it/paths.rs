@@ -165,7 +165,7 @@ fn check(plan: &Plan, gate: &mut Gate) {
     );
     // Where decode engines also compute prompts, the share of splits varies widely even in a sound fleet.
     let kept_min = if plan.decoders_serve_whole { 0.25 } else { 0.6 };
-    // `docs/limits.md` states the shares of failures and of bad paths.
+    // If they can't, 5 % of the requests may fail. In any case, 15 % may still try a bad path after 40 s.
     let failed_max = if plan.decoders_serve_whole { 0.0 } else { 0.05 };
     gate.record(plan.seed, "requests are served", Holds::Always, failed <= failed_max);
     gate.record(
@@ -201,7 +201,7 @@ fn bad_paths_are_avoided_named_and_used_after_repair() {
 }
 
 /// Only a long stream shows that a slow path is quick again, and most requests here aren't streamed.
-/// `docs/limits.md` states what this allows.
+/// So five of eight paths may still be avoided 100 s after their repair.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn repair_is_noticed_with_few_streams() {
@@ -324,7 +324,7 @@ fn three_broken_prefill_engines_of_four_are_avoided_soon() {
 }
 
 /// Engines on a busy host are slow for a moment, which the routers can't tell from a slow transfer.
-/// `docs/limits.md` states what this allows.
+/// A sound path may have the finding `path_slow` for 6 % of the time.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn busy_hosts_are_hardly_ever_named_as_slow_paths() {

@@ -183,7 +183,7 @@ impl Chats {
     }
 
     /// An engine that evicts the prefixes of its waiting prompts takes longer than the router expects. It can then count as slow until
-    /// its next probe. `docs/limits.md` states the cost.
+    /// its next probe, and so idle for 15 s while requests wait for other engines.
     fn seems_slow_after_evictions(&self, router: usize, engine: &Engine) -> bool {
         let now = self.world.now;
         let condition = self.world.routers[router].status(now).condition(engine.facts.worker);

@@ -198,7 +198,7 @@ fn assert_like_twins(mut gate: Gate, plans: impl Iterator<Item = Plan>) -> Vec<R
         let [own, twin] = [true, false].map(|decode_serves_whole| run(&plan, decode_serves_whole));
         println!("{plan:?}\n  {own:.2?}\n  {twin:.2?}");
         let mut bound = |rule, is_met| gate.record(plan.seed, rule, Holds::ExceptForOutliers, is_met);
-        // `docs/limits.md` states these bounds.
+        // The twin disaggregates every request. The TTFT p90 may be 1.5 times the twin's, and the prefill signal 1.3 times.
         bound("TTFT p90", own.ttft_p90_s <= 1.5 * twin.ttft_p90_s + 0.1);
         // In DP groups, the learned share of the experts differs by chance. Either twin's signal can be 1.5 times the other's.
         let signal_max = twin.prefill_engines * if plan.ranks > 1 { 1.5 } else { 1.3 };

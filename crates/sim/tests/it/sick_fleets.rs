@@ -136,7 +136,7 @@ fn run(mut scenario: Scenario, name: &str) -> Results {
 }
 
 /// Compares each scenario with its twin under `least-requests`.
-/// `docs/limits.md` states the bounds.
+/// The TTFT p90 may be a fifth longer, and a further 2 % of the requests may fail.
 #[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
 fn assert_like_least_requests(mut gate: Gate, scenarios: impl Iterator<Item = Scenario>) {
     for scenario in scenarios {

@@ -19,7 +19,7 @@ use crate::world::{Call, Outcome, World};
 const DRAWS_MAX: usize = 4;
 /// The hit rate that a difference may cost.
 const HIT_LOSS_MAX: f64 = 0.04;
-/// The same for a job that begins together with the clients. `docs/limits.md` states that cost.
+/// The same for a job that begins together with the clients. Routers lend too many engines until hits have shown the clients' need.
 const HIT_LOSS_BESIDE_NEW_JOB_MAX: f64 = 0.15;
 /// The share of all scenarios that one seed of [`check_in_the_soak`] compares with a twin.
 const CHOSEN_SHARE: f64 = 0.1;

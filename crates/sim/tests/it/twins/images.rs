@@ -104,7 +104,8 @@ fn images_cost_nothing_with_copies_tiers_and_faults() {
     gate.assert_passes();
 }
 
-/// Only complete responses show that a cache of unknown size is full, so the limit begins later. `docs/limits.md` states that cost.
+/// Only complete responses show that a cache of unknown size is full, so the limit begins later.
+/// In the last two minutes, images may cost 15 % of the throughput with a tier, and 35 % with caches of unknown size.
 #[test]
 #[ignore = "slow; five minutes of overload in each run"]
 fn images_keep_the_working_set_in_caches_of_unknown_size() {

@@ -87,6 +87,7 @@ fn differences_cost_no_random_overload_its_working_set() {
 }
 
 /// Without streams, a router measures nothing before the first response ends, and sends far more prompts than the engines have computed.
+/// Over 160 generated loads, that cost 6 % of the requests on average. Ten loads lost at least 30 %, and the worst one 91 %.
 #[test]
 #[ignore = "slow; minutes of overload in each run"]
 fn slow_engines_keep_the_working_set_without_streams() {
@@ -122,7 +123,7 @@ fn slow_engines_keep_the_working_set_without_streams() {
     }
 }
 
-/// `docs/limits.md` states this cost.
+/// New conversations are admitted after 45 s, and evict the others. The hit rate falls from 96 to 70 %.
 #[test]
 #[ignore = "slow; five minutes of overload in each run"]
 fn agents_without_a_keep_alive_lose_the_working_set() {
