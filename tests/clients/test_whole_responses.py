@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 import signal
 import socket
 import threading
@@ -14,11 +15,12 @@ from typing import NamedTuple
 import anthropic
 import openai
 import pytest
-from client import get
-from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, answer_events, body, stream
+from client import get, post
+from faulty_engine import CHAT, MESSAGES, RESPONSES, STOP_REASONS, FaultyEngine, answer_events, body, stream
+from gateway import address, assignment, extension
 from mock_engine import MockEngine, Reply, sglang
-from roles import Process
 from pickers import PICKER, Site
+from roles import Process
 from testkit import HANG_SECONDS, Port, cairn_binary, tool, wait_until
 
 COMPLETIONS = "/v1/completions"
@@ -27,6 +29,12 @@ TOKENS = 4
 LONG_BYTES = 300_000
 WHOLE, ERROR = "whole", "error"
 PREFILLED = Reply(200, {"choices": [], "kv_transfer_params": {"do_remote_prefill": True}})
+# `empty` is an abort before the first token. `flat` is an error without the member `error`, as in OpenAI's specification.
+ENDS = ("stop", "long stop", "abort", "long abort", "error", "long error", "empty", "long empty", "flat", "cut")
+# An object of the client or the model, which says nothing about the response.
+DECOY = {"status": "failed", "stop_reason": "end_turn", "finish_reason": "error"}
+FRONTS = ("nothing", "nginx", "envoy", "picker")
+FLAT = {"object": "error", "message": "the core has died", "code": 500}
 
 
 class Call(NamedTuple):
@@ -35,8 +43,11 @@ class Call(NamedTuple):
     prompts: int = 1
 
 
-CALLS = [Call(path, is_streamed) for path in (CHAT, COMPLETIONS, RESPONSES, MESSAGES) for is_streamed in (False, True)]
-CALLS += [Call(COMPLETIONS, is_streamed, prompts=3) for is_streamed in (False, True)]
+SINGLES = [Call(path, is_streamed) for path in (CHAT, COMPLETIONS, RESPONSES, MESSAGES) for is_streamed in (False, True)]
+LISTS = [Call(COMPLETIONS, is_streamed, prompts=3) for is_streamed in (False, True)]
+CALLS = SINGLES + LISTS
+# What stands behind the router, and the calls for that. vLLM's protocol transfers a single prompt, so a decode engine serves a list whole.
+BEHIND = {"engine": CALLS, "router": CALLS, "sglang_pair": CALLS, "vllm_pair": SINGLES, "vllm_lists": LISTS}
 
 
 class Engine(FaultyEngine):
@@ -47,15 +58,17 @@ class Engine(FaultyEngine):
         self.held = threading.Semaphore(0)
 
     def respond(self, request):
-        asked, end = request.json(), request.headers["x-end"]
+        asked = request.json()
+        size, _, end = request.headers["x-end"].rpartition(" ")
         prompts = len(asked["prompt"]) if request.path == COMPLETIONS else 1
         reasons = ["stop"] * prompts
-        if "abort" in end:
-            reasons[prompts // 2] = "abort"
-        text = "b" * LONG_BYTES if "long" in end else ""
+        if end in ("abort", "error", "empty", "flat"):
+            reasons[prompts // 2] = end
+        text = "b" * LONG_BYTES if size else ""
+
         if asked.get("stream"):
             return stream(self.ended(events(request.path, reasons, text), end))
-        whole = json.dumps(response(request.path, reasons, text))
+        whole = json.dumps(FLAT if end == "flat" else response(request.path, reasons, text))
         if end in ("cut", "held"):
             return Reply(200, self.ended([whole[:9], whole[9:18], whole[18:27], whole[27:]], end), {"content-type": "application/json"})
         return Reply(200, whole, {"content-type": "application/json"})
@@ -73,16 +86,34 @@ class Engine(FaultyEngine):
 
 
 def length(reason):
-    return TOKENS if reason == "stop" else 1
+    return {"stop": TOKENS, "empty": 0}.get(reason, 1)
+
+
+def finish_reason(reason):
+    return "abort" if reason == "empty" else reason
+
+
+def stop_reason(reason):
+    """SGLang calls an abort `end_turn`, which only a response without a token gives away."""
+    return "end_turn" if reason == "empty" else STOP_REASONS.get(reason)
 
 
 def events(path, reasons, more):
-    if path in (RESPONSES, MESSAGES):
-        *first, last = answer_events(path, length(reasons[0]), reasons[0])
-        return [*first, last | {"more": more}]
+    [reason, *_] = reasons
+    if "flat" in reasons:
+        # Anthropic's SDK raises only for the event's name, and OpenAI's only for its data.
+        error = FLAT | {"type": "error"} if path == RESPONSES else FLAT
+        return [*events(path, ["stop"], "")[:3], error, *([] if path == RESPONSES else events(path, ["stop"], "")[-1:])]
+    if path == MESSAGES:
+        *first, delta, last = answer_events(path, length(reason))
+        return [*first, delta | {"delta": {"stop_reason": stop_reason(reason)}}, last | {"more": more}]
+    if path == RESPONSES:
+        *first, last = answer_events(path, length(reason))
+        name = "response.failed" if reason == "error" else "response.completed"
+        return [*first, last | {"type": name, "response": response(path, reasons, more)}]
 
     def chunk(index, text, reason=None):
-        return {"choices": [{"index": index, "text": text, "delta": {"content": text}, "finish_reason": reason}]}
+        return {"choices": [{"index": index, "text": text, "delta": {"content": text}, "finish_reason": finish_reason(reason)}]}
 
     tokens = [chunk(index, "a") for index, reason in enumerate(reasons) for _ in range(length(reason))]
     ends = [chunk(index, more, reason) for index, reason in enumerate(reasons)]
@@ -90,14 +121,26 @@ def events(path, reasons, more):
 
 
 def response(path, reasons, more):
-    texts = ["a" * length(reason) + more for reason in reasons]
+    [reason, *_] = reasons
+    text = "a" * length(reason)
+    usage = {"input_tokens": 9, "output_tokens": length(reason)}
     if path == MESSAGES:
-        return {"type": "message", "content": [{"type": "text", "text": texts[0]}], "stop_reason": reasons[0]}
+        call = {"type": "tool_use", "id": "1", "name": "f", "input": DECOY | {"more": more}}
+        content = [{"type": "text", "text": text}, *([call] if text else [])]
+        message = {"type": "message", "content": content, "stop_reason": stop_reason(reason), "usage": usage}
+        return {key: value for key, value in message.items() if value is not None}
     if path == RESPONSES:
-        output = [{"type": "message", "content": [{"type": "output_text", "text": texts[0]}]}]
-        return {"status": "completed" if reasons == ["stop"] else "cancelled", "output": output}
-    choices = zip(texts, reasons, strict=True)
-    return {"choices": [{"text": text, "message": {"content": text}, "finish_reason": reason} for text, reason in choices]}
+        # vLLM says `cancelled` for gpt-oss and `completed` for other models. SGLang says `failed`.
+        status = {"abort": "cancelled", "error": "failed"}.get(reason, "completed")
+        error = {"code": "server_error", "message": "Generation aborted"} if reason == "error" else None
+        output = [{"type": "message", "content": [{"type": "output_text", "text": text}]}] if text else []
+        return {"metadata": DECOY, "output": output, "status": status, "error": error, "instructions": more, "usage": usage}
+
+    def choice(reason):
+        text = "a" * length(reason)
+        return {"finish_reason": finish_reason(reason), "text": text + more, "message": {"content": text + more}}
+
+    return {"choices": [choice(reason) for reason in reasons]}
 
 
 class Client:
@@ -139,66 +182,101 @@ def text_of(call, part):
     return part.delta.text if part.type == "content_block_delta" else ""
 
 
-@contextmanager
-def nginx(site, router):
+def nginx(folder, port, router):
     """With its defaults, nginx speaks HTTP/1.0 to the router."""
-    port, folder = Port(), site.folder
     temporary = "".join(f"{kind}_temp_path {folder};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     server = f"server {{ listen {port}; location / {{ proxy_pass {router.url}; }} }}"
     config = folder / "nginx.conf"
     config.write_text(
         f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {temporary} {server} }}"
     )
-    process = Process("nginx", [tool("nginx"), "-e", "stderr", "-c", str(config)], folder)
-    try:
-        wait_until("nginx", lambda: get(f"http://{port}/livez").status == 200, ignore=(OSError,))
-        yield f"http://{port}"
-    finally:
-        process.kill()
-        port.release()
+    return [tool("nginx"), "-e", "stderr", "-c", str(config)]
+
+
+def envoy(folder, port, router):
+    """A plain proxy, without the picker."""
+    route = {"match": {"prefix": "/"}, "route": {"cluster": "router", "timeout": "0s"}}
+    manager = extension(
+        "filters.network",
+        "http_connection_manager",
+        "HttpConnectionManager",
+        stat_prefix="front",
+        route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
+        http_filters=[extension("filters.http", "router", "Router")],
+    )
+    listener = {"address": address(str(port)), "enable_reuse_port": False, "filter_chains": [{"filters": [manager]}]}
+    cluster = {"name": "router", "load_assignment": assignment("router", [router.url])}
+    config = folder / "envoy.json"
+    config.write_text(json.dumps({"static_resources": {"listeners": [listener], "clusters": [cluster]}}))
+    return [tool("envoy"), "-c", str(config), "--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]
 
 
 @contextmanager
-def deployment(folder, front, split=None):
-    """The engine that answers, the router, and a client. `split` is the protocol of a disaggregated pair."""
+def in_front(front, site, router, engine):
+    """The URL that clients use."""
+    if front == "nothing":
+        yield router.url
+    elif front == "picker":
+        yield site.envoy([router], [engine]).urls["header"]
+    else:
+        port = Port()
+        process = Process(front, {"nginx": nginx, "envoy": envoy}[front](site.folder, port, router), site.folder)
+        try:
+            wait_until(front, lambda: get(f"http://{port}/livez").status == 200, ignore=(OSError,))
+            yield f"http://{port}"
+        finally:
+            process.kill()
+            port.release()
+
+
+def router_for(site, engine, behind, **settings):
+    if behind == "engine":
+        return site.router([engine], **settings)
+    if behind == "router":
+        return site.router([MockEngine()], policy="pass-through", pass_through_url=engine.url, **settings)
+    if behind == "vllm_lists":
+        return site.router([MockEngine(), engine], ["prefill", "decode"], **settings)
+
+    # A decode engine of SGLang serves no whole requests, so every request is split.
+    engine.owner = "sglang"
+    engine.routes |= sglang(disaggregation_mode="decode").routes
+    prefill = MockEngine() if behind == "vllm_pair" else sglang(disaggregation_mode="prefill")
+    prefill.routes |= {call.path: lambda _: PREFILLED for call in CALLS}
+    paired = {"events": "off", "revision": "a", "revision_only": True}
+    return site.cluster([prefill, engine], [{"role": "prefill", **paired}, paired], **settings)
+
+
+@contextmanager
+def deployment(folder, front, behind="engine"):
+    """The engine that answers, the router, and a client. Behind the picker, a decode engine stands for its sidecar too."""
     with Site(cairn_binary(), cairn_binary(), folder) as site:
         engine = Engine()
-        settings = {"drain_grace_ms": 200, "quarantine_ms": 0}
-        if front == "envoy":
-            settings["picker"] = PICKER
-        if split:
-            # A decode engine of SGLang serves no whole requests, so every request is split.
-            engine.owner = "sglang"
-            engine.routes |= sglang(disaggregation_mode="decode").routes
-            prefill = sglang(disaggregation_mode="prefill") if split == "sglang" else MockEngine()
-            prefill.routes |= {call.path: lambda _: PREFILLED for call in CALLS}
-            paired = {"events": "off", "revision": "a", "revision_only": True}
-            router = site.cluster([prefill, engine], [{"role": "prefill", **paired}, paired], **settings)
-        else:
-            router = site.router([engine], **settings)
-        if front == "nginx":
-            with nginx(site, router) as url:
-                yield engine, router, Client(url)
-        else:
-            yield engine, router, Client(site.envoy([router], [engine]).urls["header"] if front == "envoy" else router.url)
+        picker = {"picker": PICKER} if front == "picker" else {}
+        router = router_for(site, engine, behind, drain_grace_ms=200, quarantine_ms=0, **picker)
+        with in_front(front, site, router, engine) as url:
+            yield engine, router, Client(url)
         engine.released.set()
 
 
-@pytest.mark.parametrize(("front", "split"), [*product(("nothing", "nginx"), (None, "vllm", "sglang")), ("envoy", None)])
-def test_response_is_whole_or_an_error_however_the_engine_ends(tmp_path, front, split):
-    table = list(product(CALLS, ("stop", "long stop", "abort", "long abort", "cut")))
-    # The router finds no abort in long responses of these APIs.
-    table = [(call, end) for call, end in table if end != "long abort" or call.path in (CHAT, COMPLETIONS)]
-    if split == "vllm":
-        # vLLM's protocol transfers a single prompt.
-        table = [(call, end) for call, end in table if call.prompts == 1]
-    with deployment(tmp_path, front, split) as (_, _, client), ThreadPoolExecutor(4) as callers:
+# The picker can't pass requests through to another router.
+@pytest.mark.parametrize(("front", "behind"), [each for each in product(FRONTS, BEHIND) if each != ("picker", "router")])
+def test_response_is_whole_or_an_error_however_the_engine_ends(tmp_path, front, behind):
+    table = list(product(BEHIND[behind], ENDS))
+    with deployment(tmp_path, front, behind) as (_, _, client), ThreadPoolExecutor(4) as callers:
         found = dict(zip(table, callers.map(lambda row: client.ask(*row), table), strict=True))
     assert {row: result for row, result in found.items() if result != (WHOLE if "stop" in row[1] else ERROR)} == {}
 
 
+@pytest.mark.parametrize("behind", ["engine", "router"])
+def test_failed_response_keeps_the_message_of_the_engine(tmp_path, behind):
+    with deployment(tmp_path, "nothing", behind) as (_, router, _):
+        whole, streamed = (post(router.url + RESPONSES, body(RESPONSES, "a", stream=each), {"x-end": "error"}) for each in (False, True))
+    assert (whole.status, whole.json()["error"]["message"]) == (500, "Generation aborted")
+    assert re.findall(rb"event: (\S+)", streamed.body)[-2:] == [b"error", b"response.failed"]
+
+
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
-@pytest.mark.parametrize("front", ["nothing", "nginx", "envoy"])
+@pytest.mark.parametrize("front", FRONTS)
 def test_response_is_an_error_if_the_router_ends(tmp_path, front, how):
     with deployment(tmp_path, front) as (engine, router, client), ThreadPoolExecutor(len(CALLS)) as callers:
         results = {call: callers.submit(client.ask, call, "held") for call in CALLS}

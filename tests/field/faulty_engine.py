@@ -13,6 +13,8 @@ CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messag
 PATHS = (CHAT, RESPONSES, MESSAGES)
 Fault = Callable[["FaultyEngine", Request], Reply | None]
 Event = dict[str, object]
+# At /v1/messages, vLLM has no stop reason for any other finish reason.
+STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
 
 
 def error(status: int, message: str = "device fault") -> Reply:
@@ -44,9 +46,10 @@ def answer_events(path: str, tokens: int, reason: str = "stop") -> list[Event | 
         message = {"id": "1", "type": "message", "role": "assistant", "content": [], "usage": {"input_tokens": 9, "output_tokens": 0}}
         delta: Event = {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "a"}}
         start: Event = {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}}
-        end: Event = {"type": "message_delta", "delta": {"stop_reason": reason}, "usage": {"output_tokens": tokens}}
+        end: Event = {"type": "message_delta", "delta": {"stop_reason": STOP_REASONS.get(reason)}, "usage": {"output_tokens": tokens}}
         return [{"type": "message_start", "message": message}, start, *[delta] * tokens, end, {"type": "message_stop"}]
     if path == RESPONSES:
+        # vLLM reports an abort here only for gpt-oss.
         done = {"status": "cancelled" if reason == "abort" else "completed", "error": None, "usage": {"output_tokens": tokens}}
         events: list[Event] = [{"type": "response.created", "response": {"error": None}}, {"type": "response.output_item.added"}]
         text: Event = {"type": "response.output_text.delta", "delta": "a"}

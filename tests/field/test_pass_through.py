@@ -39,15 +39,25 @@ def fleet(bed, engines, other, **settings):
     return index, bed.router_of(index, engines, pass_through_url=other.url, **settings)
 
 
+@pytest.mark.parametrize("is_training", [False, True])
+@pytest.mark.parametrize("end", ['data: {"choices": [{"finish_reason": "abort"}]}\n\ndata: [DONE]\n\n', 'data: {"choi', ""])
+def test_early_end_is_an_error_except_for_a_trainer(today, is_training, end):
+    start = 'data: {"choices": [{"text": "a"}]}\n\n'
+    other = OtherRouter(lambda _: Reply(200, start + end, STREAM))
+    router = today.router([MockEngine()], policy=PASS, pass_through_url=other.url, training={"enabled": is_training})
+    rest = router.complete({"model": "m", "prompt": "a", "stream": True}).body.decode().removeprefix(start)
+    assert rest == end if is_training else "error" in json.loads(rest.removeprefix("data:"))
+
+
 @pytest.mark.parametrize("path", ["/v1/completions?x=1", "/v1/chat/completions", "/v1/audio/speech"])
 def test_requests_and_responses_pass_unchanged(today, path):
     replies = [
         Reply(200, '{"choices": [{"text": "a"}] }', {"x-old": "1"}),
         Reply(418, "no tea", {"content-type": "text/plain"}),
         Reply(204),
-        # Cairn's own routing would turn the first into a status, and end the second with an error event.
+        # Cairn's own routing would turn the first into a status, and end the second with an error event for its lack of `[DONE]`.
         Reply(200, 'data: {"error": {"message": "late", "code": 500}}\n\n', STREAM),
-        Reply(200, ': hello\n\ndata: {"choices": [{"text": "a"}]}\n\ndata: {"choi', STREAM),
+        Reply(200, ': hello\n\ndata: {"choices": [{"text": "a", "finish_reason": "stop"}]}\n\n', STREAM),
     ]
     bodies = [
         b'{ "prompt":"a",  "model":"m", "stream":true, "kv_transfer_params": {"a": 1.0e0} }',

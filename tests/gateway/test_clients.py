@@ -21,7 +21,7 @@ def messages(request):
     usage, block = {"input_tokens": 9, "output_tokens": 2}, {"type": "text", "text": "Hi there"}
     message = {"id": "1", "type": "message", "role": "assistant", "model": "claude", "content": [block], "usage": usage}
     if not request.json().get("stream"):
-        return Reply(200, message)
+        return Reply(200, message | {"stop_reason": "end_turn"})
     events = [
         {"type": "message_start", "message": message | {"content": []}},
         {"type": "content_block_start", "index": 0, "content_block": block | {"text": ""}},

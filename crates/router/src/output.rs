@@ -1,6 +1,7 @@
 //! Reads a response while it is relayed: events, tokens, usage and errors.
 
 pub(crate) mod choices;
+mod ending;
 pub(crate) mod error_event;
 pub(crate) mod event;
 pub(crate) mod fault;

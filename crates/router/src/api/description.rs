@@ -98,6 +98,16 @@ pub(crate) enum StreamFormat {
     Unknown,
 }
 
+impl StreamFormat {
+    /// Whether events have names. The responses of these APIs have no choices, and so no finish reasons.
+    pub(crate) fn has_named_events(self) -> bool {
+        match self {
+            Self::Responses | Self::Messages => true,
+            Self::Chunks | Self::Unknown => false,
+        }
+    }
+}
+
 /// The member that chooses the weights.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ModelName {

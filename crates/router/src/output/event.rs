@@ -3,6 +3,8 @@
 use memchr::memmem;
 use serde_json::Value;
 
+use crate::api::StreamFormat;
+
 /// The data of the last event of a chat or a text completion.
 pub(crate) const DONE: &[u8] = b"[DONE]";
 
@@ -45,10 +47,39 @@ impl<'a> Event<'a> {
 
     /// The event's `sequence_number`.
     pub(super) fn number(&self) -> Option<u64> {
-        const KEY: &[u8] = b"\"sequence_number\":";
-        let rest = self.data[memmem::rfind(self.data, KEY)? + KEY.len()..].trim_ascii_start();
+        let rest = self.last_value(b"\"sequence_number\":")?;
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()
+    }
+
+    /// Whether a `message_delta` has a stop reason, or else `null`. `None` for other events.
+    pub(super) fn has_stop_reason(&self) -> Option<bool> {
+        if self.name? != b"message_delta" {
+            return None;
+        }
+        Some(!self.last_value(b"\"stop_reason\":")?.starts_with(b"null"))
+    }
+
+    /// Whether a chunk ends a choice.
+    pub(super) fn has_finish_reason(&self) -> bool {
+        let value = self.last_value(b"\"finish_reason\":");
+        matches!(value, Some([b'"', first, ..]) if *first != b'"')
+    }
+
+    /// Whether the API's SDK raises an exception for this event, which has an error.
+    pub(super) fn is_raised(&self, format: StreamFormat) -> bool {
+        match format {
+            StreamFormat::Chunks | StreamFormat::Responses => {
+                serde_json::from_slice(self.data).is_ok_and(|event: Value| !event["error"].is_null())
+            }
+            StreamFormat::Messages => matches!(self.name, Some(b"error")),
+            StreamFormat::Unknown => true,
+        }
+    }
+
+    /// The data from the last value of a key on.
+    fn last_value(&self, key: &[u8]) -> Option<&'a [u8]> {
+        Some(self.data[memmem::rfind(self.data, key)? + key.len()..].trim_ascii_start())
     }
 
     /// `after_output`: the stream has had output, so an event without a name isn't parsed and counts as more.

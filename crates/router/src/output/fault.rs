@@ -19,8 +19,8 @@ const OVERLOADED: [&str; 3] = ["queue is full", "higher priority request", "wait
 const NOT_CONNECTED: [&str; 3] = ["connection failure", "connection timeout", "no healthy upstream"];
 
 /// Only JSON with one of these strings is parsed. Inside a string, the closing quote would follow a backslash.
-static MARKS: LazyLock<[memmem::Finder<'static>; 3]> =
-    LazyLock::new(|| ["\"error\"", "\"abort\"", "\"cancelled\""].map(memmem::Finder::new));
+static MARKS: LazyLock<[memmem::Finder<'static>; 4]> =
+    LazyLock::new(|| ["\"error\"", "\"abort\"", "\"cancelled\"", "\"failed\""].map(memmem::Finder::new));
 
 /// An error or an abort.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,12 +39,24 @@ impl Fault {
     };
 
     /// The error that takes the place of an early end which only the finish reason shows. SDKs raise nothing for that.
-    pub(super) fn unfinished() -> Self {
+    pub(crate) fn unfinished() -> Self {
         let message = "the engine ended the request before the end of the response; retry the request";
         let error = ApiError::bad_gateway("engine_aborted", message);
         Self {
             status: error.status.as_u16(),
             body: Some(error.json().into()),
+        }
+    }
+
+    /// The fault that a finish reason or the status of a response stands for.
+    pub(super) fn of_reason(reason: &[u8]) -> Option<Self> {
+        match reason {
+            b"abort" | b"cancelled" => Some(Self::ABORT),
+            b"error" | b"failed" => Some(Self {
+                status: 500,
+                body: None,
+            }),
+            _ => None,
         }
     }
 
@@ -103,14 +115,7 @@ fn early_end(value: &Value) -> Option<Fault> {
         &value["status"],
     ];
     let mut reasons = choices.map(|choice| &choice["finish_reason"]).chain(others);
-    reasons.find_map(|reason| match reason.as_str()? {
-        "abort" | "cancelled" => Some(Fault::ABORT),
-        "error" => Some(Fault {
-            status: 500,
-            body: None,
-        }),
-        _ => None,
-    })
+    reasons.find_map(|reason| Fault::of_reason(reason.as_str()?.as_bytes()))
 }
 
 /// The cause that an error's body gives in addition to the status.

@@ -8,6 +8,7 @@ use cairn_routing::{AttemptResult, ExchangeEnd, Failure, Micros, Observed, Shown
 use http::{HeaderMap, StatusCode, header};
 
 use super::choices::Choices;
+use super::ending::Ending;
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
 use super::pooling::PoolingReader;
@@ -65,10 +66,12 @@ struct Tail {
     count: u64,
     usage: Option<Usage>,
     fault: Option<Fault>,
-    /// Whether `fault` is the router's error for an early end.
+    /// Whether the client must get `fault` as an error. SDKs raise nothing for a body with status 200.
     is_unfinished: bool,
     /// Has read the frames that are no longer kept.
     skim: Option<Box<Skim>>,
+    /// Reads all frames, if the API has no finish reasons.
+    ending: Option<Box<Ending>>,
     /// Reads all frames in place of `skim`, if the request may be a pooling request.
     pooling: Option<Box<PoolingReader>>,
     /// Only several choices are measured.
@@ -95,24 +98,35 @@ impl ResponseReader {
         let has_events = status.is_success() && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM));
         let pause = (!status.is_success()).then(|| text(header::RETRY_AFTER)?.parse::<u64>().ok());
         let may_pool = status.is_success() && !expected.endpoint.api().generates;
+        let format = expected.endpoint.api().stream;
         Self {
             expected,
             status,
             retry_after: pause.flatten().map(|seconds| Micros(seconds.saturating_mul(1_000_000))),
             content: match has_events {
                 true => {
-                    let mut events = SseReader::new(expected.endpoint.api().stream, expected.strip_usage);
+                    let mut events = SseReader::new(format, expected.strip_usage);
                     events.choices = Choices::new(expected.choices);
                     events.needs_whole = expected.needs_whole;
+                    events.needs_token = expected.needs_whole && expected.has_output;
                     Content::Events(events)
                 }
                 false => Content::Whole(Tail {
                     pooling: may_pool.then(|| Box::new(PoolingReader::new(headers))),
+                    ending: Ending::of_body(format).map(Box::new),
                     ..Tail::default()
                 }),
             },
             recorder: None,
             end: None,
+        }
+    }
+
+    /// Takes a stream of chunks for whole without `[DONE]`, once each choice has its finish reason. Engines always send
+    /// that event, but other routers may not.
+    pub(crate) fn allow_missing_done(&mut self) {
+        if let Content::Events(events) = &mut self.content {
+            events.open_choices = Some(self.expected.choices.max(1));
         }
     }
 
@@ -155,9 +169,12 @@ impl ResponseReader {
                 // A request for the prompt's log probabilities has no output, and can be aborted too.
                 let is_generated = self.status.is_success() && (expected.has_output || expected.needs_whole);
                 tail.read(is_generated, expected.choices);
-                if expected.needs_whole && tail.fault.as_ref().is_some_and(|fault| fault.body.is_none()) {
+                if is_generated && end == ExchangeEnd::Complete && tail.fault.is_none() {
+                    tail.fault = tail.fault_of_ending(expected.needs_whole && expected.has_output);
+                }
+                tail.is_unfinished = expected.needs_whole && tail.fault.is_some();
+                if tail.is_unfinished && tail.fault.as_ref().is_some_and(|fault| fault.body.is_none()) {
                     tail.fault = Some(Fault::unfinished());
-                    tail.is_unfinished = true;
                 }
             }
             Content::Events(events) => {
@@ -315,7 +332,7 @@ impl ResponseReader {
         }
     }
 
-    /// Whether a response that isn't a stream has ended early, although it looks whole. The client must not get all of it.
+    /// Whether a response that isn't a stream has ended early or failed, although it looks whole. The client must not get all of it.
     pub(crate) fn is_unfinished(&self) -> bool {
         matches!(&self.content, Content::Whole(tail) if tail.is_unfinished)
     }
@@ -348,6 +365,9 @@ impl Tail {
         if let Some(pooling) = &mut self.pooling {
             pooling.push(frame);
         }
+        if let Some(ending) = &mut self.ending {
+            ending.push(frame);
+        }
         while let Some(first) = self.frames.front()
             && self.bytes - first.len() >= kept_bytes
         {
@@ -377,9 +397,22 @@ impl Tail {
             Some(skim) => {
                 skim.push(&all);
                 self.usage = self.usage.or(skim.usage);
-                (is_generated && skim.is_aborted).then_some(Fault::ABORT)
+                let has_finish_reasons = self.ending.is_none();
+                if is_generated && has_finish_reasons {
+                    skim.fault.take()
+                } else {
+                    None
+                }
             }
         };
+    }
+
+    /// Call after [`Tail::read`]. `needs_token`: a response without a token counts as an abort.
+    fn fault_of_ending(&self, needs_token: bool) -> Option<Fault> {
+        let ending = self.ending.as_ref()?;
+        let has_no_token = self.usage.is_some_and(|usage| usage.completion_tokens == Some(0));
+        let lacks_token = needs_token && has_no_token && ending.is_blank();
+        ending.fault().or(lacks_token.then_some(Fault::ABORT))
     }
 }
 

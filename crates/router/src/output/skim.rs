@@ -1,8 +1,9 @@
-//! Finds the usage and an abort in JSON that is too long to keep. Log probabilities or routed experts can come before,
+//! Finds the usage and an early end in JSON that is too long to keep. Log probabilities or routed experts can come before,
 //! between and after these members, with many megabytes.
 
 use memchr::memmem;
 
+use super::fault::Fault;
 use super::usage::Usage;
 
 /// More than any of the wanted members takes.
@@ -14,7 +15,8 @@ pub(super) struct Skim {
     /// The last bytes, in which a member may have begun.
     rest: Vec<u8>,
     pub usage: Option<Usage>,
-    pub is_aborted: bool,
+    /// The first early end that a finish reason shows.
+    pub fault: Option<Fault>,
 }
 
 impl Skim {
@@ -34,10 +36,12 @@ impl Skim {
             usage.completion_tokens = output.or(usage.completion_tokens);
             usage.cached_tokens = cached.or(usage.cached_tokens);
         }
-        self.is_aborted |= values("\"finish_reason\":").any(|reason| {
+        let fault = values("\"finish_reason\":").find_map(|reason| {
             let kind = reason.strip_prefix(b"{\"type\":").unwrap_or(reason);
-            kind.trim_ascii_start().starts_with(b"\"abort\"")
+            let kind = kind.trim_ascii_start().strip_prefix(b"\"")?;
+            Fault::of_reason(&kind[..memchr::memchr(b'"', kind)?])
         });
+        self.fault = self.fault.take().or(fault);
         self.rest.drain(..self.rest.len().saturating_sub(MEMBER_BYTES_MAX));
     }
 }
@@ -61,7 +65,12 @@ mod tests {
         for round in 0..300 {
             let [prompt, output, cached] = [(); 3].map(|()| random.random_range(0..100_000u64));
             let decoy = r#""cached_tokens":7,"finish_reason":"abort"\"#.repeat(random.random_range(0..30));
-            let reason = &[json!("abort"), json!({"type": "abort"}), json!({"type": "length"})][round % 3];
+            let reason = &[
+                json!("abort"),
+                json!({"type": "abort"}),
+                json!("error"),
+                json!({"type": "length"}),
+            ][round % 4];
             let text = json!({"finish_reason": reason, "prompt_tokens": prompt, "a": decoy,
                 "completion_tokens": output, "cached_tokens": cached, "b": decoy})
             .to_string();
@@ -74,7 +83,10 @@ mod tests {
                 (usage.prompt_tokens, usage.completion_tokens, usage.cached()),
                 (prompt, Some(output), Some(cached))
             );
-            assert_eq!(skim.is_aborted, round % 3 < 2);
+            assert_eq!(
+                skim.fault.map(|fault| fault.status),
+                [Some(200), Some(200), Some(500), None][round % 4]
+            );
         }
     }
 }

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::choices::{Choices, Output};
+use super::ending::Ending;
 use super::error_event::error_event;
 use super::event::{Event, Kind};
 use super::fault::Fault;
@@ -23,7 +24,8 @@ use crate::api::StreamFormat;
 /// Longest event that is held back, in bytes. Of a longer event, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
 
-/// Longest event that is rewritten, in bytes: the ids of a prompt of two million tokens.
+/// Longest event that is rewritten, in bytes: the ids of a prompt of two million tokens. Events of `/v1/responses` are
+/// held back up to this length too: clients stop reading at `response.completed`, which repeats much of the request.
 const WHOLE_EVENT_BYTES_MAX: usize = 16 << 20;
 
 /// Built once, because every event is searched.
@@ -62,12 +64,18 @@ pub(crate) struct SseReader {
     partial: BytesMut,
     /// The last two bytes of that event.
     before: [u8; 2],
-    /// The current event is longer than [`EVENT_BYTES_MAX`].
+    /// The current event is too long to hold back.
     pub in_long_event: bool,
     skim: Option<Box<Skim>>,
+    /// Reads a long last event of `/v1/responses`.
+    ending: Option<Box<Ending>>,
     /// Whether an event had a name. Such streams have a last event.
     has_names: bool,
     has_last_event: bool,
+    /// Whether a `message_delta` had a stop reason; `None` before the first.
+    has_stop_reason: Option<bool>,
+    /// Number of choices without a finish reason, if the stream is whole without `[DONE]` once there are none.
+    pub(super) open_choices: Option<u32>,
     pub stage: Stage,
     /// When the first token came: with the first event that was no announcement. `None` before that, and if the stream
     /// hides the token.
@@ -80,7 +88,9 @@ pub(crate) struct SseReader {
     pub next_number: u64,
     /// Whether an error event takes the place of an abort, and of all later events.
     pub(super) needs_whole: bool,
-    /// That event, once there was an abort. Empty after it was relayed.
+    /// Whether a stream without a token counts as an abort, if its API has no finish reasons.
+    pub(super) needs_token: bool,
+    /// The error event, once there was an abort. Empty after it was relayed.
     replacement: Option<Bytes>,
     /// The first error or abort.
     pub fault: Option<Fault>,
@@ -155,6 +165,26 @@ impl SseReader {
         self.replacement = Some(error_event(self.format, number, StatusCode::BAD_GATEWAY, body));
     }
 
+    /// Makes an error that the client's SDK would overlook one that it raises. `bytes` is the event with the error.
+    fn replace_quiet_error(&mut self, bytes: &[u8]) {
+        let (Some(fault), Some(event)) = (&self.fault, Event::parse(bytes)) else {
+            return;
+        };
+        let (Some(body), Ok(status)) = (&fault.body, StatusCode::from_u16(fault.status)) else {
+            return;
+        };
+        if event.is_raised(self.format) {
+            return;
+        }
+
+        let error = error_event(self.format, self.next_number.saturating_sub(1), status, body);
+        // Other clients than the SDK heed only this event.
+        self.replacement = Some(match event.name {
+            Some(b"response.failed") => [&error[..], bytes].concat().into(),
+            Some(_) | None => error,
+        });
+    }
+
     fn read_frame(&mut self, data: Bytes) -> Bytes {
         let mut out = Pieces::default();
         // The start of the current event, and of the bytes that are relayed unchanged.
@@ -184,19 +214,34 @@ impl SseReader {
         } else {
             data.slice(kept..start)
         });
-        if self.partial.len() > EVENT_BYTES_MAX {
-            self.skim.insert(Box::default()).push(&self.partial);
-            out.add(self.read_partial());
-            self.in_long_event = true;
+        let held_bytes_max = match self.format {
+            StreamFormat::Responses => WHOLE_EVENT_BYTES_MAX,
+            StreamFormat::Chunks | StreamFormat::Messages | StreamFormat::Unknown => EVENT_BYTES_MAX,
+        };
+        if self.partial.len() > held_bytes_max {
+            out.add(self.begin_long());
         }
         out.into()
+    }
+
+    /// Stops holding the current event back. Returns its start.
+    fn begin_long(&mut self) -> Bytes {
+        let start = std::mem::take(&mut self.partial).freeze();
+        self.skim.insert(Box::default()).push(&start);
+        let is_wanted = self.read(&start);
+        self.in_long_event = true;
+
+        if self.has_last_event && self.format == StreamFormat::Responses {
+            self.ending.insert(Box::new(Ending::of_event())).push(&start);
+        }
+        if is_wanted { start } else { Bytes::new() }
     }
 
     /// The body has ended properly. Returns the bytes that were held back.
     pub(crate) fn finish(&mut self) -> Bytes {
         let rest = self.read_partial();
         self.has_last_event |= match self.format {
-            StreamFormat::Chunks => false,
+            StreamFormat::Chunks => self.open_choices == Some(0),
             StreamFormat::Responses | StreamFormat::Messages => !self.has_names,
             StreamFormat::Unknown => true,
         };
@@ -211,7 +256,11 @@ impl SseReader {
 
     /// Reads one event. Returns whether the client gets the event.
     fn read(&mut self, bytes: &[u8]) -> bool {
+        let is_first_fault = self.fault.is_none();
         let is_wanted = self.note(bytes);
+        if self.needs_whole && is_first_fault && self.fault.is_some() {
+            self.replace_quiet_error(bytes);
+        }
         self.replace_early_end();
         is_wanted && self.replacement.is_none()
     }
@@ -240,6 +289,7 @@ impl SseReader {
             self.fault = Fault::find(event.data);
         }
         let (usage, is_usage_event) = self.usage_in(event.data);
+        self.note_end(&event, kind, usage);
         if kind == Kind::Output && !is_usage_event {
             let output = match usage.and_then(|usage| usage.completion_tokens) {
                 Some(tokens) => Output::Count(tokens),
@@ -259,6 +309,24 @@ impl SseReader {
         self.usage = Some(usage);
         self.usage_in_chunks |= !is_usage_event;
         !(self.strip_usage && is_usage_event && !self.usage_in_chunks)
+    }
+
+    /// Records what an event shows of the end, other than a fault that it names. `usage` is the event's.
+    fn note_end(&mut self, event: &Event<'_>, kind: Kind, usage: Option<Usage>) {
+        if let Some(open) = &mut self.open_choices {
+            *open = open.saturating_sub(event.has_finish_reason().into());
+        }
+        self.has_stop_reason = self.has_stop_reason.max(event.has_stop_reason());
+        if kind != Kind::Last || self.fault.is_some() || !self.format.has_named_events() {
+            return;
+        }
+
+        // After an abort, vLLM has no stop reason. Even a model that stops at once generates a token.
+        let tokens = usage.or(self.usage).and_then(|usage| usage.completion_tokens);
+        let lacks_token = self.needs_token && self.stage < Stage::Output && tokens == Some(0);
+        if self.has_stop_reason == Some(false) || lacks_token {
+            self.fault = Some(Fault::ABORT);
+        }
     }
 
     /// The usage in an event, and whether the event has nothing else.
@@ -300,13 +368,17 @@ impl SseReader {
 
     /// Reads a later part of a long event.
     fn read_long(&mut self, text: &[u8]) {
-        // The last event of `/v1/responses` repeats objects of the client.
+        if let Some(ending) = &mut self.ending {
+            ending.push(text);
+            self.fault = self.fault.take().or(ending.fault());
+        }
+        // The events of other APIs have objects of the client and of the model.
         if let Some(skim) = self.skim.as_mut()
             && !self.has_names
         {
             skim.push(text);
             self.usage = skim.usage.or(self.usage);
-            self.fault = self.fault.take().or(skim.is_aborted.then_some(Fault::ABORT));
+            self.fault = self.fault.take().or(skim.fault.clone());
         }
         self.read_usage(text);
     }
@@ -494,6 +566,22 @@ mod tests {
             let (out, _) = run(&text, 70_000, strip);
             assert!(out.starts_with("data: xxx"));
             assert!(out.contains("[DONE]"));
+        }
+    }
+
+    #[test]
+    fn abort_in_a_long_last_event_ends_with_an_error() {
+        for (bytes, is_relayed) in [(2 * EVENT_BYTES_MAX, false), (WHOLE_EVENT_BYTES_MAX + (2 << 20), true)] {
+            let response = format!(r#"{{"instructions":"{}","status":"cancelled"}}"#, "x".repeat(bytes));
+            let text = format!("event: response.completed\ndata: {{\"response\":{response}}}\n\n");
+            let mut reader = SseReader::new(StreamFormat::Responses, false);
+            reader.needs_whole = true;
+
+            let frames = text.as_bytes().chunks(bytes / 16).map(Bytes::copy_from_slice);
+            let out = frames.map(|frame| reader.push(frame)).collect::<Vec<_>>().concat();
+            let after = out.strip_prefix(text.as_bytes());
+            assert_eq!(after.is_some(), is_relayed);
+            assert!(after.unwrap_or(&out).starts_with(b"event: error\n"));
         }
     }
 

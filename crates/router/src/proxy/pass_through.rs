@@ -251,13 +251,10 @@ impl Proxy {
             router,
             caller: (passing.check.is_some() && head.method == Method::POST).then_some(caller),
             strip_usage,
+            is_training: passing.fleet.is_training,
         };
-        Ok(Server::OtherRouter(PassedResponse::start(
-            &self.tracker,
-            exchange,
-            passed,
-            response,
-        )))
+        let response = PassedResponse::start(&self.tracker, exchange, passed, response);
+        Ok(Server::OtherRouter(PassedResponse::open(response).await))
     }
 
     /// Lets Cairn route a request that got no response, if the other router has served the caller before.

@@ -1,4 +1,5 @@
-//! Relays the other router's response without buffering, and takes the same measurements as for an engine.
+//! Relays the other router's response without buffering, and takes the same measurements as for an engine. As with an
+//! engine, a response that ends early ends with an error.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cairn_index::WorkerOverlap;
 use cairn_routing::{AttemptResult, ExchangeEnd};
-use http::{Response, header};
+use http::{HeaderValue, Response, StatusCode, header};
+use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::sighting::is_of_a_model;
@@ -17,6 +19,7 @@ use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::{InFlight, OtherRouter};
 use crate::headers::REQUEST_ID;
 use crate::metrics::Reason;
+use crate::output::fault::Fault;
 use crate::output::reader::{Expected, ResponseReader};
 use crate::output::sse::Stage;
 use crate::pipeline::admit::Admitted;
@@ -42,16 +45,24 @@ pub(super) struct Passed<'a> {
     /// The caller whom a model's output approves.
     pub caller: Option<Caller>,
     pub strip_usage: bool,
+    /// Whether the client is a trainer, which wants aborted responses.
+    pub is_training: bool,
 }
 
 /// The body of the other router's response. A drop before the end means that the client has disconnected.
 pub(crate) struct PassedResponse {
+    /// The first bytes for the client, if they were read before the head was sent.
+    first: Bytes,
     /// `None` after the end.
     upstream: Option<EngineBody>,
-    /// Bytes left to relay, if that is known.
+    /// Bytes left to relay after `first`, if that is known.
     length: Option<u64>,
     /// Whether the client gets what the reader has left over, instead of the original bytes.
     is_filtered: bool,
+    /// Whether an early end becomes an error.
+    needs_whole: bool,
+    /// The endpoint's label in metrics.
+    endpoint: &'static str,
     reader: ResponseReader,
     tracker: Arc<Tracker>,
     journal: Journal,
@@ -83,19 +94,23 @@ impl PassedResponse {
     ) -> Response<Box<Self>> {
         let (mut head, upstream) = response.into_parts();
         let endpoint = passed.parsed.map(|parsed| parsed.endpoint).or(passed.head.endpoint);
-        tracker.count_response(endpoint.map_or("invocations", Endpoint::label), head.status);
+        let label = endpoint.map_or("invocations", Endpoint::label);
         let routing = passed.read.as_ref().map(|(_, routing, _)| routing);
         let sequences = routing.map_or(1, RoutingRequest::sequences);
         let endpoint = endpoint.unwrap_or(Endpoint::Other);
+        let generates = endpoint.api().generates;
+        let is_readable = !head.headers.contains_key(header::CONTENT_ENCODING);
+        let needs_whole = generates && is_readable && head.status.is_success() && !passed.is_training;
         let expected = Expected {
             endpoint,
             choices: sequences,
-            has_output: endpoint.api().generates && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
+            has_output: generates && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
             strip_usage: passed.strip_usage,
-            needs_whole: false,
+            needs_whole,
         };
-        let reader = ResponseReader::new(expected, head.status, &head.headers);
-        let is_filtered = passed.strip_usage && reader.has_events();
+        let mut reader = ResponseReader::new(expected, head.status, &head.headers);
+        reader.allow_missing_done();
+        let is_filtered = (passed.strip_usage || needs_whole) && reader.has_events();
         if is_filtered {
             head.headers.remove(header::CONTENT_LENGTH);
         }
@@ -112,8 +127,11 @@ impl PassedResponse {
             } else {
                 None
             },
+            first: Bytes::new(),
             upstream: Some(upstream),
             is_filtered,
+            needs_whole,
+            endpoint: label,
             reader,
             tracker: Arc::clone(tracker),
             received: passed.head.received,
@@ -136,6 +154,28 @@ impl PassedResponse {
         if body.length == Some(0) {
             body.end(ExchangeEnd::Complete);
         }
+        Response::from_parts(head, body)
+    }
+
+    /// Reads the first bytes of a body with a known length, so that a short response that has failed gets the error's status.
+    pub(super) async fn open(response: Response<Box<Self>>) -> Response<Box<Self>> {
+        let (mut head, mut body) = response.into_parts();
+        if body.needs_whole && body.length.is_some() {
+            match body.frame().await {
+                Some(Ok(frame)) => body.first = frame.into_data().unwrap_or_default(),
+                Some(Err(_)) => {
+                    let fault = body.reader.fault().cloned().unwrap_or_else(Fault::unfinished);
+                    head.status = StatusCode::from_u16(fault.status).unwrap_or(StatusCode::BAD_GATEWAY);
+                    head.headers.remove(header::CONTENT_LENGTH);
+                    head.headers
+                        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                    body.first = fault.body.unwrap_or_default();
+                    body.length = Some(0);
+                }
+                None => {}
+            }
+        }
+        body.tracker.count_response(body.endpoint, head.status);
         Response::from_parts(head, body)
     }
 
@@ -247,6 +287,9 @@ impl Body for PassedResponse {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, RelayError>>> {
         let this = self.get_mut();
+        if !this.first.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.first)))));
+        }
         while let Some(upstream) = &mut this.upstream {
             let data = match ready!(Pin::new(upstream).poll_frame(cx)) {
                 // Trailers aren't relayed.
@@ -257,6 +300,9 @@ impl Body for PassedResponse {
                     return Poll::Ready(Some(Err(RelayError(Some(error)))));
                 }
             };
+            if this.reader.is_unfinished() {
+                return Poll::Ready(Some(Err(RelayError(None))));
+            }
             if !data.is_empty() {
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
@@ -265,11 +311,12 @@ impl Body for PassedResponse {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.upstream.is_none()
+        self.upstream.is_none() && self.first.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.length.map_or_else(SizeHint::default, SizeHint::with_exact)
+        let length = self.length.map(|rest| rest + self.first.len() as u64);
+        length.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
 
