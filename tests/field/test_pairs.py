@@ -1,14 +1,21 @@
 """Clients of a disaggregated fleet get what one engine would give them."""
 
 import json
+import re
 import secrets
 
 import client
 import pytest
+from faulty_engine import body
 from mock_engine import MockEngine, Reply, Request, Route, events, sglang
 from testbed import Router, Testbed
 
 BODY = {"model": "m", "prompt": "a question", "max_tokens": 5}
+
+
+def splits(router: Router) -> set[str]:
+    """The results with which disaggregated requests have ended."""
+    return set(re.findall(r'splits_total\{reason="(\w+)"\} [1-9]', client.get(f"{router.url}/metrics").body.decode()))
 
 
 def vllm_pair(bed: Testbed, prefill: Route, decode: dict[str, Route], **settings: object) -> Router:
@@ -111,8 +118,37 @@ def test_cache_writes_of_the_decode_show_a_failed_transfer(today: Testbed, path:
         return any(found["check"] == "path_broken" for found in router.status()["findings"])
 
     today.eventually("the path is named", 0, is_broken, pause=0.5)
+    assert splits(router) == {"transfer_failed"}
     written = 16
     today.eventually("the finding ends", 0, lambda: not is_broken(), pause=0.5)
+    assert splits(router) == {"transfer_failed", "done"}
+
+
+def test_split_that_the_decode_engine_rejects_is_not_done(today: Testbed) -> None:
+    prefilled = Reply(200, {"choices": [{"text": "x"}], "kv_transfer_params": {"do_remote_prefill": True}})
+    router = vllm_pair(today, lambda _: prefilled, {"/v1/completions": lambda _: Reply(400, {"error": {"message": "no"}})})
+    assert router.complete(BODY).status == 400 and splits(router) == {"decode_refused"}
+
+
+@pytest.mark.parametrize(
+    ("path", "aborted", "status"),
+    [
+        ("/v1/completions", {"choices": [{"text": "", "finish_reason": "abort"}]}, 200),
+        ("/v1/messages", {"type": "message", "content": [{"type": "text", "text": ""}]}, 409),
+        ("/v1/responses", {"status": "completed", "output": []}, 409),
+    ],
+)
+def test_trainer_hears_of_an_aborted_prefill(today: Testbed, path: str, aborted: dict[str, object], status: int) -> None:
+    """Status 409 stands for the abort in the APIs that can't express one."""
+    prefill = MockEngine("m", routes={path: lambda _: Reply(200, aborted | {"usage": {"output_tokens": 0}})})
+    decode = sglang(disaggregation_mode="decode")
+    paired = {"events": "off", "revision": "a", "revision_only": True}
+    router = today.cluster([prefill, decode], [{"role": "prefill", **paired}, paired], training={"enabled": True})
+
+    response = client.post(router.url + path, BODY if status == 200 else body(path, "a question"))
+    assert response.status == status, response
+    assert response.json()["choices"][0]["finish_reason"] == "abort" if status == 200 else "aborted" in response.json()["error"]["message"]
+    assert [sum(b"a question" in request.body for request in engine.seen if request.path == path) for engine in (prefill, decode)] == [1, 0]
 
 
 KEPT = {"do_remote_decode": True, "remote_block_ids": [[1, 2]], "remote_host": "127.0.0.9", "remote_port": 5600}

@@ -12,17 +12,32 @@ import json
 import os
 import runpy
 import signal
+import subprocess
 import sys
 from collections.abc import Mapping
 
 API_SERVER = "vllm.entrypoints.openai.api_server"
 IMPORTS = [API_SERVER, "vllm.v1.engine.core", "vllm.v1.worker.cpu_worker", "vllm.model_executor.models.llama"]
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
+CLONE_NEWNS, CLONE_NEWNET = 0x0002_0000, 0x4000_0000  # linux/sched.h
+# An engine with this variable runs in the network namespace at that path.
+NETWORK = "TEST_NETWORK_NAMESPACE"
 
 
 def die_with_parent() -> None:
     """Runs in a child process: requests SIGTERM when its parent exits for any reason."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+
+
+def call_libc(name: str, *arguments: int) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
+        raise OSError(ctypes.get_errno(), f"{name} failed")
+
+
+def enter_network(path: str) -> None:
+    """Moves the calling thread into a network namespace. Threads and processes that it starts inherit that."""
+    with open(path) as namespace:
+        call_libc("setns", namespace.fileno(), CLONE_NEWNET)
 
 
 def run_engine(arguments: list[str], environment: dict[str, str], log: str) -> None:
@@ -33,6 +48,11 @@ def run_engine(arguments: list[str], environment: dict[str, str], log: str) -> N
             os.dup2(file.fileno(), number)
     del os.environ["PYTHONHASHSEED"]
     os.environ.update(environment)
+    if NETWORK in environment:
+        enter_network(environment[NETWORK])
+        # UCX finds network interfaces in /sys.
+        call_libc("unshare", CLONE_NEWNS)
+        subprocess.run("mount --make-rprivate / && mount -t sysfs sysfs /sys", shell=True, check=True)
     sys.argv[1:] = arguments
     gc.enable()
     runpy.run_module(API_SERVER, run_name="__main__")
@@ -40,6 +60,7 @@ def run_engine(arguments: list[str], environment: dict[str, str], log: str) -> N
 
 def tolerate_odd_objects() -> None:
     """On CPUs, vLLM 0.32 searches the attributes of every object in every module. It fails on a proxy of Numba, which LMCache imports."""
+
     def attributes(value: object) -> Mapping[str, object]:
         return value.__dict__ if isinstance(value.__dict__, Mapping) else {}
 

@@ -531,18 +531,22 @@ checks! {
         PathBroken = "path_broken" [Error] {
             meaning: "KV transfers fail [on some paths](disaggregation.md#failures).",
             threshold: bad_path(),
-            remedy: "Check the network cards, the firewall, and the addresses of the KV connectors.",
+            remedy: "Check the network cards, the firewall, and the addresses of the KV connectors. Across hosts, vLLM with NIXL needs \
+                [`VLLM_NIXL_SIDE_CHANNEL_HOST`](disaggregation.md#start-the-engines).",
         }
         PathSlow = "path_slow" [Warning] {
             meaning: "KV transfers [on some paths](disaggregation.md#failures) take much longer than usual, or as long as a prefill. A \
                 transfer that takes as long as a prefill may have failed without an error.",
             threshold: bad_path(),
-            remedy: "Look for failed KV loads in the decode engines' logs, and check that transfers use RDMA.",
+            remedy: "Look for failed KV loads in the decode engines' logs, and check that transfers use RDMA. Across hosts, vLLM \
+                with NIXL needs [`VLLM_NIXL_SIDE_CHANNEL_HOST`](disaggregation.md#start-the-engines).",
         }
         TransferFails = "transfer_fails" [Warning] {
-            meaning: "Prefill engines return no KV, so prompts are computed twice.",
+            meaning: "Prefill engines return no KV, or tell decode engines on other hosts to fetch it from `localhost`. So prompts are \
+                computed twice. One request is enough to show the wrong address.",
             threshold: feature_fails(),
-            remedy: "Start the prefill engines with a KV connector, set `bootstrap` for `MooncakeConnector`, or set `disaggregation = false`.",
+            remedy: "Start the prefill engines with a KV connector. Set [`VLLM_NIXL_SIDE_CHANNEL_HOST`](disaggregation.md#start-the-engines) \
+                for NIXL, and `bootstrap` for `MooncakeConnector`. Or set `disaggregation = false`.",
         }
         BlocksPinned = "blocks_pinned" [Warning] {
             meaning: "A decode engine keeps the KV blocks of finished requests for minutes, and stops serving when they fill its cache.",

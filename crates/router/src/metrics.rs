@@ -299,8 +299,9 @@ key_checks: add(r, "key_checks", "Requests for one token that asked another rout
                     r,
                     "splits",
                     "Attempts at disaggregated requests: done, no_transfer (the prefill engine has no KV \
-                     connector, so the decode engine computed the prompt), prefill_refused (rejected by the \
-                     prefill engine), prefill_failed, decode_failed, bootstrap_failed (either engine failed, \
+                     connector, so the decode engine computed the prompt), transfer_failed (it computed the \
+                     prompt because it couldn't fetch the blocks), prefill_refused and decode_refused (rejected by \
+                     that engine), prefill_failed, decode_failed, bootstrap_failed (either engine failed, \
                      with SGLang), sidecar (left to llm-d's sidecar by the picker)",
                 ),
                 view_applied_index: add(

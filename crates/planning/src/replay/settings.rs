@@ -216,7 +216,16 @@ fn connectors(kind: &str, all: &[Connector]) -> Step {
     let host = flags
         .contains(PEER_HOST)
         .then(|| format!(". Replace {PEER_HOST} by the engine's address, here and for its agent"));
-    step("vllm", place + pool + &host.unwrap_or_default(), flags)
+    let side_channel = if all
+        .iter()
+        .any(|each| matches!(each, Connector::Producer | Connector::Consumer))
+    {
+        ". Set the variable VLLM_NIXL_SIDE_CHANNEL_HOST to the host's IP address, and VLLM_NIXL_SIDE_CHANNEL_PORT to another port \
+         for each engine of a host"
+    } else {
+        ""
+    };
+    step("vllm", place + pool + &host.unwrap_or_default() + side_channel, flags)
 }
 
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.

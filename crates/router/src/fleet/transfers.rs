@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use cairn_checks::thresholds::FEATURE_FAILURES_REPORTED_FOR;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -30,6 +31,8 @@ pub(crate) struct Transfers {
     uses_bootstrap: Mutex<Option<bool>>,
     /// When the engine last pinned the blocks of a response in the decode role.
     pinned: Mutex<Option<Instant>>,
+    /// When the engine last told another host to fetch from a loopback address; `None` if it has named another since.
+    named_loopback: Mutex<Option<Instant>>,
 }
 
 impl Transfers {
@@ -62,6 +65,17 @@ impl Transfers {
     /// Whether the engine may still have pinned blocks.
     pub(crate) fn pins_blocks(&self) -> bool {
         self.pinned.lock().is_some_and(|at| at.elapsed() < PINNED_FOR)
+    }
+
+    /// A prefill has told a decode engine on another host to fetch from a loopback address, or else from another.
+    pub(crate) fn set_names_loopback(&self, names: bool) {
+        *self.named_loopback.lock() = names.then(Instant::now);
+    }
+
+    /// Whether the engine has named a loopback address recently.
+    pub(crate) fn names_loopback(&self) -> bool {
+        let named = *self.named_loopback.lock();
+        named.is_some_and(|at| at.elapsed() < FEATURE_FAILURES_REPORTED_FOR)
     }
 
     /// The id of a rank. Concurrent callers share one `query`.

@@ -11,6 +11,7 @@ mod protocol;
 mod redaction;
 mod release;
 mod sglang;
+mod side_channel;
 mod vllm;
 
 use cairn_facts::SplitKind;
@@ -52,6 +53,10 @@ pub(crate) async fn run(
     if matches!(reason, "done" | "no_transfer") {
         metrics.features.count(Feature::Transfer, reason == "done");
     }
-    metrics.splits.get_or_create(&Reason { reason }).inc();
+    if reason == "done" {
+        reservation.count_split_in(&metrics.splits);
+    } else {
+        metrics.splits.get_or_create(&Reason { reason }).inc();
+    }
     Ok(outcome)
 }

@@ -69,6 +69,14 @@ impl From<AttemptResult> for AttemptReport {
     }
 }
 
+impl Ticket {
+    /// Whether the events so far show that the request's KV transfer has failed.
+    #[must_use]
+    pub fn has_failed_transfer(&self) -> bool {
+        self.has_failed_transfer
+    }
+}
+
 impl Routing {
     /// Applies an event of an open request. Only [`ResponseEvent::Watch`] can have another verdict than [`Verdict::Wait`].
     pub fn handle_response(&mut self, now: Micros, ticket: &mut Ticket, event: ResponseEvent<'_>) -> Verdict {

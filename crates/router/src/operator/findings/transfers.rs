@@ -13,8 +13,8 @@ const PAIRS_MAX: usize = 4;
 
 /// A worker whose paths are all bad gets a separate finding. The other pairs share a finding per fault.
 pub(super) fn check_paths(fleet: &Fleet, paths: &[BadPath], findings: &mut Findings) {
-    const NETWORK: &str = "check the network cards, the firewall, and the addresses of the KV connectors";
-    const RECOMPUTE: &str = "look for failed KV loads in the decode engines' logs; check the network cards, the firewall, and that transfers use RDMA";
+    const NETWORK: &str = "check the network cards, the firewall, and the addresses of the KV connectors, such as VLLM_NIXL_SIDE_CHANNEL_HOST";
+    const RECOMPUTE: &str = "look for failed KV loads in the decode engines' logs; check VLLM_NIXL_SIDE_CHANNEL_HOST, the network cards, the firewall, and that transfers use RDMA";
     const LINK: &str = "nothing if the engines are on different networks; else check that transfers use RDMA";
     let name = |id: WorkerId| {
         let worker = fleet.worker(id).map(|(_, worker)| worker);
@@ -99,6 +99,14 @@ pub(super) fn check_prefill(pool: &Pool, findings: &mut Findings) {
 }
 
 pub(super) fn check(worker: &Worker, findings: &mut Findings) {
+    if worker.spec.rank == 0 && worker.engine.transfers.names_loopback() {
+        findings.add(
+            WARNING,
+            Check::TransferFails,
+            "it tells decode engines on other hosts to fetch its KV blocks from localhost, so they compute the prompts again",
+            "start it with VLLM_NIXL_SIDE_CHANNEL_HOST set to its host's IP address",
+        );
+    }
     if worker.spec.rank == 0 && worker.engine.transfers.pins_blocks() {
         findings.add(
             WARNING,

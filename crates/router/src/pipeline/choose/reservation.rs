@@ -9,11 +9,14 @@ use cairn_routing::{
     Times, Verdict,
 };
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 
 use super::fetch::Fetch;
 use crate::fleet::origin::Origin;
 use crate::fleet::outcomes;
 use crate::fleet::routing_core::RoutingCore;
+use crate::metrics::Reason;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
 /// A request that can still be sent to another worker, and the attempts so far.
@@ -25,6 +28,8 @@ pub(crate) struct Reservation {
     /// `None` once released.
     ticket: Mutex<Option<Ticket>>,
     usage: Mutex<Usage>,
+    /// Gets the result of a disaggregated request at the release.
+    splits: OnceLock<Family<Reason, Counter>>,
     /// `None` until the request has adopted the decision.
     pub origin: Option<Origin>,
     /// The peer fetch that the router requests from the prompt's worker.
@@ -50,6 +55,7 @@ impl Reservation {
             core: Arc::clone(core),
             ticket: Mutex::new(Some(ticket)),
             usage: Mutex::default(),
+            splits: OnceLock::new(),
             origin: None,
             fetch: None,
             times: keeps_times.then(Arc::default),
@@ -100,6 +106,11 @@ impl Reservation {
     /// The transfer from the prefill engine to the decode engine failed.
     pub(crate) fn transfer_failed(&self) {
         self.handle(ResponseEvent::TransferFailed);
+    }
+
+    /// Counts a disaggregated request at its end, because only the usage may show that its transfer has failed.
+    pub(crate) fn count_split_in(&self, splits: &Family<Reason, Counter>) {
+        self.splits.get_or_init(|| splits.clone());
     }
 
     /// The decode engine has to compute the prompt, although the path may work.
@@ -209,6 +220,15 @@ impl Reservation {
     /// worker that computed the prompt.
     pub(crate) fn finish(&self, ending: AttemptResult, blamed: Option<WorkerId>) -> Option<Speeds> {
         let ticket = self.ticket.lock().take()?;
+        if let Some(splits) = self.splits.get() {
+            let reason = if ticket.has_failed_transfer() {
+                "transfer_failed"
+            } else {
+                "done"
+            };
+            splits.get_or_create(&Reason { reason }).inc();
+        }
+
         let plan = ticket.plan();
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = plan;
         let ending = match (ending, &self.origin) {

@@ -11,6 +11,7 @@ use super::mooncake::Transfer;
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, read_body, recipient};
 use super::redaction::Redaction;
 use super::release::Blocks;
+use super::side_channel::is_out_of_reach;
 use crate::api::StreamFormat;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
@@ -128,7 +129,18 @@ impl SplitProtocol for Vllm {
                 reservation.transfer_failed();
             }
         }
-        finish(hand_over, blocks.as_ref().ok(), reservation).await
+        let is_lost = blocks
+            .as_ref()
+            .is_ok_and(|blocks| is_out_of_reach(blocks.params(), prefill, decode));
+        let (outcome, reason) = finish(hand_over, blocks.as_ref().ok(), reservation).await?;
+        Ok((
+            outcome,
+            if is_lost && reason == "done" {
+                "transfer_failed"
+            } else {
+                reason
+            },
+        ))
     }
 }
 
@@ -141,6 +153,13 @@ async fn finish(
     let outcome = run_decode(hand_over, blocks, reservation).await?;
     if outcome.sent.is_err() || has_broken(&outcome.sent) {
         return Ok((outcome, "decode_failed"));
+    }
+    if outcome
+        .sent
+        .as_ref()
+        .is_ok_and(|response| !response.head.status.is_success())
+    {
+        return Ok((outcome, "decode_refused"));
     }
     Ok((outcome, if blocks.is_some() { "done" } else { "no_transfer" }))
 }
