@@ -103,6 +103,28 @@ def test_server_is_recognised_and_its_load_is_read(today: Testbed) -> None:
     assert not [request for request in engine.seen if request.path == "/metrics"], "that route removes the statistics of other readers"
 
 
+def sizes_of(router: Router) -> tuple[int, int]:
+    (worker,) = client.get(f"{router.url}/cairn/fleet").json()["workers"]
+    return worker_of(router)["max_num_seqs"], worker["gpu_capacity_tokens"]
+
+
+@pytest.mark.parametrize("ranks", [1, 8])
+def test_sizes_are_those_of_all_ranks_once_metrics_show_them(today: Testbed, ranks: int) -> None:
+    engine = TrtLlmEngine(blocks=100)
+    engine.ranks = ranks
+    router = today.cluster([engine])
+    assert sizes_of(router) == (0, 0)
+    ask(router, CHAT, text(1))
+    wait_until("the router has the sizes", lambda: sizes_of(router) == (ranks * 64, ranks * 3_200))
+
+
+def test_sizes_of_an_unknown_number_of_ranks_set_no_limit(today: Testbed) -> None:
+    engine = TrtLlmEngine()
+    engine.ranks = 0
+    client.post(engine.url + CHAT, body(CHAT, "a"))
+    assert sizes_of(today.cluster([engine])) == (0, 0)
+
+
 def test_load_is_read_where_its_names_were_found(today: Testbed) -> None:
     """A proxy may name another owner, and have the page at the usual path."""
     engine = TrtLlmEngine()

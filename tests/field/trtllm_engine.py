@@ -57,6 +57,8 @@ class TrtLlmEngine(MockEngine):
         self.socket = EventSocket()
         # `enable_iter_perf_stats`, and the gauges that it adds once a request has ended.
         self.has_step_stats = True
+        # The ranks of attention DP. With 0, the gauges name no rank, as in earlier releases.
+        self.ranks = 1
         self.load = {"num_requests_running": 0.0, "num_requests_waiting": 0.0, "kv_cache_utilization": 0.0}
         # `enable_partial_reuse`: the tokens after the last whole block of a hit that count as cached too.
         self.partial_hit = 0
@@ -138,13 +140,15 @@ class TrtLlmEngine(MockEngine):
         return min(hits * self.block + self.partial_hit, len(ids) - 1)
 
     def _metrics(self, _: Request) -> Reply:
-        """metrics/collector.py: a series exists only after its first value."""
+        """metrics/collector.py: a series exists only after its first value. Each rank has gauges of its KV cache."""
         series: dict[str, float] = {name: total for name, total in self._totals.items() if total}
         if self.served and self.has_step_stats:
             series |= self.load | {"kv_cache_max_blocks": self.blocks, "kv_cache_tokens_per_block": self.block}
+        ranks = [f',dp_rank="{rank}"' for rank in range(self.ranks)] or [""]
         labels = 'engine_type="trtllm",model_name="m"'
         lines = [f'trtllm_kv_cache_config_info{{{labels},enable_block_reuse="True",page_size="{self.block}",pid="7"}} 1.0']
-        lines += [f"trtllm_{name}{{{labels}}} {value}" for name, value in series.items()]
+        for name, value in series.items():
+            lines += [f"trtllm_{name}{{{labels}{rank}}} {value}" for rank in (ranks if name.startswith("kv_cache") else [""])]
         return Reply(200, "\n".join(lines) + "\n", {"content-type": "text/plain"})
 
     @staticmethod

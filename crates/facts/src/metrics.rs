@@ -100,6 +100,8 @@ pub struct RankMetrics {
     pub block_size: Option<u32>,
     /// Number of KV blocks of that size, if reported.
     pub blocks: Option<u64>,
+    /// The ranks that these metrics stand for, if no request can select one; 0 if the page doesn't show them.
+    pub(crate) joined_ranks: u32,
     /// Data type of the KV cache, if different from the engine's default.
     pub kv_layout: Option<String>,
     /// The cache holds Mamba states.

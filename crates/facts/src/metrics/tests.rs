@@ -208,3 +208,24 @@ fn load_is_that_of_a_rank_or_of_the_whole_engine() {
     let tokens = |(rank, count)| ranks.load(rank, count).unwrap().processed_tokens.unwrap();
     assert_eq!([(0, 3), (1, 3), (1, 2), (1, 4)].map(tokens), [1, 2, 2, 7]);
 }
+
+#[test]
+fn trtllm_ranks_are_joined_and_api_processes_are_not() {
+    let server = |running: u32, waiting: u32| {
+        let mut page = format!("trtllm_num_requests_running {running}\ntrtllm_num_requests_waiting {waiting}\n");
+        for (rank, usage) in [0.5, 0.25, 0.25, 0.0].into_iter().enumerate() {
+            for pid in [7, 8] {
+                let labels = format!("{{dp_rank=\"{rank}\",pid=\"{pid}\"}}");
+                page +=
+                    &format!("trtllm_kv_cache_max_blocks{labels} 100\ntrtllm_kv_cache_utilization{labels} {usage}\n");
+            }
+        }
+        let ranks = read(&page).ranks;
+        assert_eq!(ranks.len(), 1);
+        ranks[&0].clone()
+    };
+    let full = server(8, 3);
+    assert_eq!((full.joined_ranks, full.blocks, full.kv_usage), (4, Some(400), 0.25));
+    assert_eq!((full.running, full.waiting), (32, 3));
+    assert_eq!([0, 1, 8].map(|running| server(running, 0).running), [0, 1, 29]);
+}

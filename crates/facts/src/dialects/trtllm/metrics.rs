@@ -1,12 +1,15 @@
 //! TensorRT-LLM's metric names: `trtllm_*`, from its `metrics/collector.py`.
 //!
 //! A series exists only after its first value. The counters change when a request ends, so they can't show a step's progress.
-//! Ranks and API processes have their own gauges, of which the highest counts.
+//! API processes have copies of a gauge, of which the highest counts.
+//!
+//! With attention DP, each rank has gauges of its KV cache, with the label `dp_rank`. The gauges of requests are those of rank 0.
+//! No request can select a rank, so all ranks are joined into one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::metrics::Update::Process as OfProcess;
-use crate::metrics::{MetricNames, Process, RankMetrics, Update, ratio, to_u32, to_u64};
+use crate::metrics::{MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
 use crate::prometheus_text::Sample;
 
 pub(super) struct Trtllm;
@@ -16,15 +19,29 @@ impl MetricNames for Trtllm {
         UPDATES
     }
 
-    fn process(&self, _sample: &Sample) -> Process {
+    fn process(&self, sample: &Sample) -> Process {
         Process {
-            rank: 0,
+            rank: rank_label(sample, RANK),
             stage: 0,
             shard: 0,
         }
     }
 
-    fn complete(&self, _ranks: &mut BTreeMap<u32, RankMetrics>, _engine: &RankMetrics) {}
+    fn complete(&self, ranks: &mut BTreeMap<u32, RankMetrics>, _engine: &RankMetrics) {
+        let Some(first) = ranks.values().next() else { return };
+        let count = ranks.len() as u32;
+        let all = RankMetrics {
+            running: running_on_all(first, count),
+            kv_usage: ranks.values().map(|rank| rank.kv_usage).sum::<f32>() / count as f32,
+            blocks: ranks
+                .values()
+                .filter_map(|rank| rank.blocks)
+                .reduce(u64::saturating_add),
+            joined_ranks: ranks.values().map(|rank| rank.joined_ranks).sum(),
+            ..first.clone()
+        };
+        *ranks = [(0, all)].into();
+    }
 
     fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str> {
         let has = |name: &str| names.is_some_and(|names| names.contains(name));
@@ -34,6 +51,7 @@ impl MetricNames for Trtllm {
     }
 }
 
+const RANK: &str = "dp_rank";
 const RUNNING: &str = "trtllm_num_requests_running";
 const WAITING: &str = "trtllm_num_requests_waiting";
 const USAGE: &str = "trtllm_kv_cache_utilization";
@@ -52,10 +70,7 @@ const UPDATES: &[(&str, Update)] = &[
         USAGE,
         OfProcess(|rank, s| rank.kv_usage = rank.kv_usage.max(ratio(s.value))),
     ),
-    (
-        "trtllm_kv_cache_max_blocks",
-        OfProcess(|rank, s| rank.blocks = rank.blocks.max(Some(to_u64(s.value)))),
-    ),
+    ("trtllm_kv_cache_max_blocks", OfProcess(read_blocks)),
     (
         "trtllm_kv_cache_tokens_per_block",
         OfProcess(|rank, s| rank.block_size = Some(to_u32(s.value)).filter(|size| *size > 0)),
@@ -75,6 +90,21 @@ const UPDATES: &[(&str, Update)] = &[
     ),
     ("trtllm_kv_cache_config_info", OfProcess(read_cache_config)),
 ];
+
+/// The server balances the requests of its ranks. So the others have at most one request less than the `first`, and are as full
+/// as the first while requests wait.
+fn running_on_all(first: &RankMetrics, ranks: u32) -> u32 {
+    let on_another = first.running.saturating_sub(u32::from(first.waiting == 0));
+    first.running.saturating_add(on_another.saturating_mul(ranks - 1))
+}
+
+/// Without the label, the blocks may be those of one rank among several.
+fn read_blocks(rank: &mut RankMetrics, sample: &Sample) {
+    if sample.label(RANK).is_some() {
+        rank.blocks = rank.blocks.max(Some(to_u64(sample.value)));
+        rank.joined_ranks = 1;
+    }
+}
 
 fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
     rank.prefix_caching = sample.label("enable_block_reuse").map(|value| value == "True");

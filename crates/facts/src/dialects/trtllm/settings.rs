@@ -19,10 +19,12 @@ pub(in crate::dialects) async fn read_settings<A: Api>(
     let version = Settings::read_version(api).await?.version;
     let info = SERVER_INFO.optional_json(api).await?;
     let shown = metrics.ranks.get(&0).cloned().unwrap_or_default();
+    let slots_of_rank = count(&info["max_batch_size"]).unwrap_or(0);
     Ok(Settings {
         version,
         ranks: [0].into(),
-        slots: count(&info["max_batch_size"]).unwrap_or(0),
+        // Only the metrics show the ranks of attention DP. Without them, the slots are unknown.
+        slots: slots_of_rank.saturating_mul(shown.joined_ranks),
         cache: CacheFacts {
             block_size: count(&info["tokens_per_block"])
                 .or(shown.block_size)
