@@ -39,6 +39,7 @@ impl Pictured {
             pool: request.pool.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte))),
             sender: request.claim.owner,
             keyed_tokens: seen.len() as u32 * block_tokens + request.tokens % block_tokens,
+            estimated_tokens: 0,
             block_tokens,
             max_model_len: None,
             is_counted: true,

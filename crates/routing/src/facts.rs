@@ -4,6 +4,7 @@ use cairn_blocks::BlockKey;
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerOverlap};
 use serde::{Deserialize, Serialize};
 
+use crate::media::TEXT_ERROR_FACTOR;
 use crate::units::Sequences;
 use crate::{Fingerprint, Media};
 
@@ -32,6 +33,8 @@ pub struct RequestFacts<'a> {
     pub adapter: &'a str,
     /// Length of the prompt in tokens; an estimate unless `key_source` is exact.
     pub prompt_tokens: u32,
+    /// The tokens of the prompt's text that have no ids, and are estimated from its bytes.
+    pub estimated_tokens: u32,
     /// Length of the longest prompt in tokens, if the request has several; else 0.
     pub longest_prompt: u32,
     /// Number of prompts; 0 counts as 1.
@@ -110,10 +113,16 @@ impl<'a> RequestFacts<'a> {
         self.media.is_some_and(|media| media.is_assumed)
     }
 
-    /// See [`Media::guessed_tokens`].
+    /// The tokens that the prompt may not have: all of its media, and most of the text that has no ids. Even a learned size is a
+    /// guess, since the content at a URL can change.
+    ///
+    /// Guessed tokens cause no rejection and no wait for memory, because only the request's response can correct them.
     #[inline]
     pub(crate) fn guessed_tokens(&self) -> u32 {
-        self.media.map_or(0, |media| media.guessed_tokens)
+        let text = self.media.map_or(self.prompt_tokens, Media::text_tokens);
+        let estimated = self.estimated_tokens.min(text);
+        let least = text - estimated + estimated / TEXT_ERROR_FACTOR;
+        self.prompt_tokens.saturating_sub(least)
     }
 
     /// The number of keys that stand for the prompt's first `blocks`.

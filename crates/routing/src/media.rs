@@ -10,6 +10,9 @@ use crate::seeded_random::hash_pair;
 
 /// The size of an item in tokens, until a response has shown any. Models use 64 to many thousands.
 pub(crate) const ASSUMED_TOKENS: u32 = 512;
+/// Text without token ids has at most this multiple of its estimated tokens, and at least the inverse. The estimate is four bytes
+/// for a token. A digit can be a token, and so can a long word.
+pub(crate) const TEXT_ERROR_FACTOR: u32 = 4;
 /// An item has at least this number of keys, because a conversation isn't recognised by the last two keys of a prompt.
 const SPAN_BLOCKS_MIN: u32 = 4;
 /// The context limit in tokens if the engines name none.
@@ -48,6 +51,8 @@ pub struct MediaContext {
     pub sender: u64,
     /// Length of the prompt in tokens, with one [span](Media::span) for each item.
     pub keyed_tokens: u32,
+    /// See [`crate::RequestFacts::estimated_tokens`].
+    pub estimated_tokens: u32,
     /// Tokens for each key.
     pub block_tokens: u32,
     /// The context limit of the engines in tokens, if known.
@@ -65,9 +70,8 @@ pub struct Media {
     ends: Vec<u32>,
     /// Whether the size of an item is a mere assumption. The request's time then says nothing about an engine's speed.
     pub(crate) is_assumed: bool,
-    /// The tokens that the prompt has only if its unseen items are larger than [`ASSUMED_TOKENS`]. They never cause a rejection,
-    /// because a rejected request couldn't correct the guess.
-    pub(crate) guessed_tokens: u32,
+    /// The tokens that the prompt has only if its unseen items are larger than [`ASSUMED_TOKENS`].
+    pub(crate) unseen_tokens: u32,
 }
 
 impl Media {
@@ -80,7 +84,7 @@ impl Media {
             context,
             items,
             is_assumed: true,
-            guessed_tokens: 0,
+            unseen_tokens: 0,
         }
     }
 
@@ -154,6 +158,11 @@ impl Media {
     pub(crate) fn text_tokens(&self) -> u32 {
         let spans = Self::span(self.context.block_tokens).saturating_mul(self.items.len() as u32);
         self.context.keyed_tokens.saturating_sub(spans)
+    }
+
+    /// The most tokens that the text can have beyond [`Media::text_tokens`].
+    pub(crate) fn text_excess_max(&self) -> u32 {
+        self.context.estimated_tokens.saturating_mul(TEXT_ERROR_FACTOR - 1)
     }
 
     pub(crate) fn context_limit(&self) -> u32 {

@@ -68,6 +68,23 @@ impl Fleet {
         request.pools().all(|pool| tokens <= self.shortest_limit(pool))
     }
 
+    /// The prompt length for which a worker's context must suffice. An estimate excludes the shorter contexts only while a
+    /// longer one is available. Otherwise an engine decides whether the prompt is too long.
+    fn prompt_to_fit(&self, request: &RequestFacts<'_>) -> u32 {
+        let unseen = request.media.map_or(0, |media| media.unseen_tokens);
+        let likely = request.prompt_tokens.saturating_sub(unseen);
+        let least = request.prompt_tokens - request.guessed_tokens();
+        if least >= likely || self.all_fit(request, likely.saturating_add(1)) {
+            return likely;
+        }
+
+        let mut states = request.pools().flat_map(|pool| self.states(self.pool(pool)));
+        let has_long_context = states.any(|WorkerState { facts, .. }| {
+            facts.healthy && !facts.draining && !(1..=likely).contains(&facts.max_model_len)
+        });
+        if has_long_context { likely } else { least }
+    }
+
     /// Call when a worker's facts have changed.
     pub(crate) fn note_limit(&mut self, worker: WorkerId) {
         let with_pool = self.slot(worker).and_then(|slot| self.with_pool(slot));
@@ -82,7 +99,7 @@ impl Fleet {
 impl<'a> Requirements<'a> {
     pub(crate) fn of(fleet: &Fleet, request: &RequestFacts<'a>, health: PoolHealth) -> Self {
         let prompt = match request.longest_prompt {
-            0 => request.prompt_tokens.saturating_sub(request.guessed_tokens()),
+            0 => fleet.prompt_to_fit(request),
             longest => longest,
         };
         let whole = prompt.saturating_add(request.max_output.max(1));

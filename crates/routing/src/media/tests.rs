@@ -6,6 +6,7 @@ pub(crate) const CONTEXT: MediaContext = MediaContext {
     pool: 1,
     sender: 0,
     keyed_tokens: 0,
+    estimated_tokens: 0,
     block_tokens: 16,
     max_model_len: Some(100_000),
     is_counted: true,

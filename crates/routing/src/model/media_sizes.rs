@@ -10,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 
 use cairn_blocks::BlockKey;
 
-use crate::media::{ASSUMED_TOKENS, Media, MediaItem, Modality};
+use crate::media::{ASSUMED_TOKENS, Media, MediaItem, Modality, TEXT_ERROR_FACTOR};
 
 /// Maximum number of sizes in a frame: enough for 50 ms at 10,000 new items a second.
 pub const MAX_FRAME_MEDIA_SIZES: usize = 2_048;
@@ -23,10 +23,8 @@ const CAUTIOUS_TOKENS: u32 = 16_384;
 const MEAN_REQUESTS: u32 = 8;
 /// A request counts towards a mean with at most this multiple of that mean, so that one wrong usage has a small effect.
 const OUTLIER_FACTOR: u32 = 16;
-/// Text without token ids is estimated from its bytes, which can be wrong by a third.
+/// The estimate of ordinary text is wrong by at most a third.
 const TEXT_ERROR_PARTS: u32 = 3;
-/// No tokenizer needs less than a quarter of the estimated tokens for ordinary text.
-const TEXT_PARTS_MAX: u32 = 4;
 
 /// The size of an item, or a mean size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,7 +73,7 @@ impl MediaSizes {
         media.resize(shares.iter().map(least_of));
         let least = media.prompt_tokens();
         media.resize(shares.iter().map(size_of));
-        media.guessed_tokens = media.prompt_tokens() - least;
+        media.unseen_tokens = media.prompt_tokens() - least;
         media.is_assumed = assumed > 0;
     }
 
@@ -94,7 +92,7 @@ impl MediaSizes {
     /// count can't be that of the prompt.
     pub(crate) fn learn(&mut self, media: &Media, counted: u64) -> Option<u32> {
         let text = media.text_tokens();
-        let plausible = (text / TEXT_PARTS_MAX).max(1)..=media.context_limit();
+        let plausible = (text / TEXT_ERROR_FACTOR).max(1)..=media.context_limit();
         let counted = u32::try_from(counted).ok()?;
         if !media.is_counted() || !plausible.contains(&counted) {
             return None;
@@ -104,16 +102,19 @@ impl MediaSizes {
         let known: i64 = known.map(|share| i64::from(share.tokens)).sum();
         let rest = i64::from(counted) - i64::from(text) - known;
         let has_new = shares.iter().any(|share| share.is_new);
-        let unexplained = if has_new { -rest } else { rest.abs() };
-        if unexplained > i64::from(text / TEXT_ERROR_PARTS) {
+
+        // A size that is too high does more harm than one that is too low. So it rises only if no text explains the count.
+        let text_error = text / TEXT_ERROR_PARTS;
+        let is_too_high = -rest > i64::from(text_error);
+        let is_too_low = !has_new && rest > i64::from(text_error.max(media.text_excess_max()));
+        if is_too_high || is_too_low {
             // A known size is wrong. For example, a URL has another content by now.
             divide(known + rest, shares.iter_mut().collect());
         } else {
             divide(rest, shares.iter_mut().filter(|share| share.is_new).collect());
-            if rest > 0 {
-                self.add_to_means(media, &shares);
-            }
         }
+
+        self.add_to_means(media, &shares);
         for share in &shares {
             self.set(media.key_of(&share.item), share.tokens);
         }

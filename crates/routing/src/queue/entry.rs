@@ -59,7 +59,7 @@ pub(crate) struct Footprint {
     pub(crate) new_tokens: u32,
     pub(crate) work: u64,
     pub(crate) prefill_us: u64,
-    /// Free KV memory needed to start, in tokens.
+    /// Free KV memory needed to start, without guessed tokens.
     pub(crate) start_tokens: u32,
     /// KV memory and engine time until the response ends.
     pub(crate) memory_tokens: u32,
@@ -71,7 +71,7 @@ pub(crate) struct Footprint {
     pub(super) borrowing_tokens: u32,
     /// The prefill time that `work` doesn't explain, such as a prefix fetch.
     pub(super) other_us: u64,
-    /// The part of the prefill time that is due to the guessed sizes of media, and so is no reason for a rejection.
+    /// The part of the prefill time that is due to [guessed tokens](crate::RequestFacts::guessed_tokens).
     pub(super) guessed: Micros,
     /// Whether the prefill takes longer than the [`LOOKAHEAD`].
     pub(crate) is_long: bool,
@@ -101,6 +101,7 @@ impl Footprint {
             Some(inputs) if takes_prefix => inputs.prompt_tokens,
             Some(_) | None => terms.new_tokens,
         };
+        let start_tokens = start_tokens.saturating_sub(choice.rated.guessed_tokens);
         let size = Self {
             new_tokens: terms.new_tokens,
             work: terms.new_work,
@@ -131,7 +132,7 @@ impl Footprint {
         size.at(speeds)
     }
 
-    /// The prefill time if all guessed sizes of media are too high.
+    /// The prefill time without the guessed tokens.
     fn least_prefill(self) -> Micros {
         Micros(self.prefill_us).since(self.guessed)
     }
@@ -159,6 +160,8 @@ pub(crate) struct Entry {
     /// Time from which the request can't meet the TTFT SLO.
     pub(super) late_from: Micros,
     pub(crate) size: Footprint,
+    /// Whether the prompt has images or other media.
+    pub(super) has_media: bool,
     /// The longest wait for slack in the request's own class. The value never grows, so a new estimate can't restart
     /// the wait.
     pub(super) spare_time: Micros,
@@ -201,6 +204,7 @@ impl Entry {
             rank: arrived.plus(delay),
             late_from: arrived.plus(claim.ttft_slo.map_or(Micros::NEVER, |target| target.since(needed))),
             size,
+            has_media: false,
             spare_time: spare_time(&claim, size),
             hold: if begins { Hold::Possible } else { Hold::None },
             hint: QueueingHint::any(choice.prefill_worker()),
@@ -209,6 +213,15 @@ impl Entry {
 
             flow,
             lane: LaneId::default(),
+        }
+    }
+
+    /// The time by which the prefill counts against the deadlines of later requests. Media can be a hundred times smaller than
+    /// guessed. Estimates of text count in full, because the speeds were learned from such estimates.
+    pub(super) fn delay_us(&self) -> u64 {
+        match self.has_media {
+            true => self.size.least_prefill().0,
+            false => self.size.prefill_us,
         }
     }
 

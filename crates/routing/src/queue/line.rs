@@ -64,6 +64,8 @@ pub(super) struct Cursor {
 struct Ranks {
     waiting: BTreeSet<FlowOrder>,
     prefill_us: u64,
+    /// See [`Entry::delay_us`].
+    delay_us: u64,
 }
 
 #[derive(Debug, Default)]
@@ -196,6 +198,7 @@ impl Line {
         let ranks = flow.by_lane.entry(entry.lane).or_default();
         ranks.waiting.insert(order_of(&entry));
         ranks.prefill_us += entry.size.prefill_us;
+        ranks.delay_us += entry.delay_us();
         flow.since.get_or_insert(entry.id);
         self.turns.extend(flow.place(entry.flow));
         self.by_due.insert((entry.due(), entry.id));
@@ -217,6 +220,7 @@ impl Line {
         let flow = self.flows.get_mut(&entry.flow)?;
         let ranks = flow.by_lane.get_mut(&entry.lane)?;
         ranks.prefill_us -= entry.size.prefill_us;
+        ranks.delay_us -= entry.delay_us();
         if ranks.waiting.remove(&order_of(&entry)) && ranks.waiting.is_empty() {
             flow.by_lane.remove(&entry.lane);
         }
@@ -360,17 +364,17 @@ impl Line {
         keys.filter_map(|key| Some((key, self.flows.get(&key)?)))
     }
 
-    /// Prefill time of the requests in `lane` that are dispatched before a new `entry`.
+    /// The [delay](Entry::delay_us) by the requests in `lane` that are dispatched before a new `entry`.
     pub(super) fn ahead_us(&self, entry: &Entry, lane: LaneId) -> u64 {
         let own_us = self.flows[&entry.flow].by_lane.get(&lane).map_or(0, |own| {
             // Few requests have a later rank than a new request.
             let behind = own.waiting.range(order_of(entry)..);
-            own.prefill_us - behind.map(|(.., id)| self.entries[id].size.prefill_us).sum::<u64>()
+            own.delay_us - behind.map(|(.., id)| self.entries[id].delay_us()).sum::<u64>()
         });
         let of_flow = |(key, flow): (FlowKey, &Flow)| match (flow.by_lane.get(&lane), key.level) {
             _ if key == entry.flow => own_us,
-            (Some(ranks), level) if level < entry.flow.level => ranks.prefill_us,
-            (Some(ranks), level) if level == entry.flow.level => ranks.prefill_us.min(own_us + entry.size.prefill_us),
+            (Some(ranks), level) if level < entry.flow.level => ranks.delay_us,
+            (Some(ranks), level) if level == entry.flow.level => ranks.delay_us.min(own_us + entry.delay_us()),
             _ => 0,
         };
         self.waiting_flows().map(of_flow).sum()

@@ -187,6 +187,7 @@ impl Queue {
         // A later turn without memory for its prefix blocks the engine's queue, which matters if another tenant or
         // class could have gone first.
         entry.size = Footprint::of(choice, entry.previous.is_some() && self.line.has_rivals());
+        entry.has_media = request.media.is_some();
         entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry);
         let mut room = u64::MAX;

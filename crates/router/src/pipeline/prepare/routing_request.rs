@@ -8,7 +8,6 @@ use cairn_misses::{Causes, Outline};
 use cairn_routing::{Fingerprint, KeySource, Media, MediaContext, RequestFacts};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::body::ContentMedia;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
 use crate::fleet::routing_core::RoutingCore;
@@ -67,6 +66,8 @@ pub(crate) struct RoutingRequest {
     pub first_prompt_tokens: u32,
     /// Length of all prompts in tokens.
     pub prompt_tokens: u32,
+    /// See [`RequestFacts::estimated_tokens`].
+    estimated_tokens: u32,
     /// Length of the longest prompt in tokens, if there are several; else 0.
     longest_prompt: u32,
     /// The input from which the keys were computed.
@@ -112,10 +113,18 @@ fn words(digest: &cairn_blocks::FileDigest) -> [u64; 4] {
     std::array::from_fn(|at| u64::from_be_bytes(words[at]))
 }
 
-/// The media of a prompt of `keyed_tokens`, whose content keys follow this number of `blocks`.
-fn media_of(found: ContentMedia, namespace: Namespace<'_>, pool: &Pool, blocks: usize, keyed_tokens: u32) -> Media {
+/// The tokens of text that are estimated from its bytes.
+fn estimated_text(tokens: &Tokens, pool: &Pool) -> u32 {
+    let items = tokens.media.as_ref().map_or(0, |found| found.items.len() as u32);
+    let spans = Media::span(pool.block_size.tokens()).saturating_mul(items);
+    tokens.estimated_rest.saturating_sub(spans)
+}
+
+/// The media of a prompt whose content keys follow this number of `blocks`.
+fn media_of(tokens: &Tokens, namespace: Namespace<'_>, pool: &Pool, blocks: usize) -> Option<Media> {
+    let found = tokens.media.as_deref()?;
     let block_tokens = pool.block_size.tokens();
-    let mut items = found.items;
+    let mut items = found.items.clone();
     for item in &mut items {
         item.start = item.start.saturating_add(blocks as u32 * block_tokens);
     }
@@ -127,12 +136,13 @@ fn media_of(found: ContentMedia, namespace: Namespace<'_>, pool: &Pool, blocks: 
     let context = MediaContext {
         pool: of_pool.root().0,
         sender: found.sender,
-        keyed_tokens,
+        keyed_tokens: tokens.total(),
+        estimated_tokens: estimated_text(tokens, pool),
         block_tokens,
         max_model_len: pool.max_model_len,
         is_counted: found.is_counted,
     };
-    Media::new(context, items)
+    Some(Media::new(context, items))
 }
 
 impl RoutingRequest {
@@ -146,8 +156,7 @@ impl RoutingRequest {
             salt,
         };
         let root = namespace.root();
-        let keyed_tokens = tokens.total();
-        let mut prompt_tokens = keyed_tokens;
+        let mut prompt_tokens = tokens.total();
         if tokens.degraded.is_some() {
             // An estimate above the model's limit must not make all workers ineligible.
             prompt_tokens = prompt_tokens.min(pool.max_model_len.map_or(u32::MAX, |max| max.saturating_sub(1)));
@@ -227,7 +236,8 @@ impl RoutingRequest {
             root,
             anchor,
             keys,
-            media: (tokens.media).map(|found| Arc::new(media_of(*found, namespace, pool, blocks, keyed_tokens))),
+            media: media_of(&tokens, namespace, pool, blocks).map(Arc::new),
+            estimated_tokens: estimated_text(&tokens, pool),
             blocks,
             doubted_keys,
             outline: None,
@@ -357,6 +367,7 @@ impl RoutingRequest {
             choices: self.choices,
             adapter: &self.adapter,
             prompt_tokens: self.prompt_tokens,
+            estimated_tokens: self.estimated_tokens,
             longest_prompt: self.longest_prompt,
             block_tokens: self.pool.block_size.tokens(),
             keys: &self.keys,

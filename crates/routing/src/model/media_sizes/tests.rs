@@ -80,6 +80,34 @@ fn known_size_changes_unless_the_text_explains_the_error() {
     assert_eq!(sizes.learn(&images(&[1, 2]), 400), Some(400));
 }
 
+/// An image between two texts without ids, whose estimates are `tokens` together.
+fn in_estimated_text(id: u64, tokens: u32) -> Media {
+    let context = MediaContext {
+        estimated_tokens: tokens,
+        ..CONTEXT
+    };
+    prompt(context, tokens / 2, &[(id, Image)])
+}
+
+#[test]
+fn dense_text_does_not_enlarge_a_known_item() {
+    let mut sizes = MediaSizes::default();
+    sizes.learn(&images(&[1]), 256);
+    sizes.learn(&in_estimated_text(1, 7_500), 30_256);
+    assert_eq!(estimate(&sizes, images(&[1])), 256);
+    sizes.learn(&in_estimated_text(1, 100), 8_100);
+    assert_eq!(estimate(&sizes, images(&[1])), 8_000);
+}
+
+#[test]
+fn item_in_overestimated_text_teaches_a_mean() {
+    for counted in [2_256, 1_000] {
+        let mut sizes = MediaSizes::default();
+        sizes.learn(&in_estimated_text(1, 2_500), counted);
+        assert_eq!(estimate(&sizes, images(&[2])), 1);
+    }
+}
+
 #[test]
 fn senders_and_pools_have_their_own_sizes() {
     let mut sizes = MediaSizes::default();
