@@ -103,9 +103,8 @@ def test_server_is_recognised_and_its_load_is_read(today: Testbed) -> None:
     assert not [request for request in engine.seen if request.path == "/metrics"], "that route removes the statistics of other readers"
 
 
-def sizes_of(router: Router) -> tuple[int, int]:
-    (worker,) = client.get(f"{router.url}/cairn/fleet").json()["workers"]
-    return worker_of(router)["max_num_seqs"], worker["gpu_capacity_tokens"]
+def sizes_of(router: Router) -> tuple[int | None, int]:
+    return router.status()["workers"][0]["max_num_seqs"], worker_of(router)["gpu_capacity_tokens"]
 
 
 @pytest.mark.parametrize("ranks", [1, 8])
@@ -113,7 +112,7 @@ def test_sizes_are_those_of_all_ranks_once_metrics_show_them(today: Testbed, ran
     engine = TrtLlmEngine(blocks=100)
     engine.ranks = ranks
     router = today.cluster([engine])
-    assert sizes_of(router) == (0, 0)
+    assert sizes_of(router) == (None, 0)
     ask(router, CHAT, text(1))
     wait_until("the router has the sizes", lambda: sizes_of(router) == (ranks * 64, ranks * 3_200))
 
@@ -122,7 +121,7 @@ def test_sizes_of_an_unknown_number_of_ranks_set_no_limit(today: Testbed) -> Non
     engine = TrtLlmEngine()
     engine.ranks = 0
     client.post(engine.url + CHAT, body(CHAT, "a"))
-    assert sizes_of(today.cluster([engine])) == (0, 0)
+    assert sizes_of(today.cluster([engine])) == (None, 0)
 
 
 def test_load_is_read_where_its_names_were_found(today: Testbed) -> None:
