@@ -181,8 +181,20 @@ def test_guessed_size_rejects_no_request(today):
     send(router, large)
     # At the default speeds, 8,000 tokens take longer than the deadline.
     assert estimate(router, small) > 8_000
-    as_long = chat({"type": "text", "text": "word " * 9_000})
-    assert [post(router.url + CHAT, body).status for body in (as_long, small)] == [429, 200]
+    as_long = {"model": "m", "max_tokens": 1, "prompt": [7] * 8_000}
+    assert post(f"{router.url}/v1/completions", as_long).status == 429
+    long_words = chat({"type": "text", "text": "word in a token " * 2_500})
+    assert [post(router.url + CHAT, body).status for body in (small, large, long_words)] == [200] * 3
+
+
+def test_dense_text_does_not_enlarge_an_image(today):
+    processor = Processor(MockEngine())
+    router = today.router([processor.engine])
+    shown = image(processor.item(256))
+    send(router, chat(shown))
+    processor.wrong_count = 30_256
+    send(router, chat(shown, {"type": "text", "text": "1234," * 6_100}))
+    assert estimate(router, chat(shown)) == near(256)
 
 
 def test_media_are_disaggregated_like_text_of_their_size(today):

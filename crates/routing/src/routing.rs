@@ -14,7 +14,7 @@ use crate::queue::Queues;
 use crate::scaling::{arrivals::Arrivals, sizer::Sizer};
 use crate::{
     Decision, Demand, FrameOutcome, Load, LoadReport, Media, Micros, PolicyConfig, PolicyError, PredictionError,
-    QueueLimits, RetryBudget, RouterFrame, RouterName, Speeds, WorkerFacts,
+    QueueLimits, RetryBudget, RouterFrame, RouterName, Slot, Speeds, WorkerFacts,
 };
 
 mod aborts;
@@ -233,11 +233,28 @@ impl Routing {
             };
             self.ledger.on_report(now, slot, report);
             self.fleet.observe_report(now, slot, report, &mut self.ledger);
+            if self.media_sizes.needs_reports() {
+                self.size_media_by_report(now, slot, report.running);
+            }
             let pool = self.fleet.get(slot).map(|state| &state.facts.pool);
             if let Some(pool) = pool.filter(|pool| self.fleet.are_classes_due(now, pool)).cloned() {
                 self.update_classes(now, &pool);
             }
         }
+    }
+
+    /// Attributes the KV memory that a worker's reservations don't explain to media of an assumed size.
+    fn size_media_by_report(&mut self, now: Micros, slot: Slot, running: u32) {
+        let Some(state) = self.fleet.get(slot) else { return };
+        let load = self.ledger.load(now, slot);
+        if load.own.requests == 0 || load.unexplained_running > 0 {
+            return;
+        }
+
+        let used = state.facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
+        let reserved = [load.own, load.others].map(|sums| sums.context_tokens + sums.coming_tokens);
+        let excess = used.saturating_sub(reserved.into_iter().sum());
+        self.media_sizes.on_report(excess, running);
     }
 
     /// Applies the load and the prefixes that another router sent.

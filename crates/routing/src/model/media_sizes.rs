@@ -5,6 +5,8 @@
 //!
 //! Prompts with a known item have means of their own. Most of them are later turns, whose many items may be much smaller than
 //! those by which the working set admits a conversation.
+//!
+//! A burst of large items would overfill the caches before any usage arrives. Until then, the engines' load reports stand in.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -16,9 +18,8 @@ use crate::media::{ASSUMED_TOKENS, Media, MediaItem, Modality, TEXT_ERROR_FACTOR
 pub const MAX_FRAME_MEDIA_SIZES: usize = 2_048;
 /// Sizes in each of the two generations of the table, which together take about 2 MB.
 const GENERATION_MAX: usize = 50_000;
-/// While the first response is awaited, further prompts count as if their items had this many tokens together, which is the most
-/// that Qwen2-VL makes of an image. A burst of prompts that seem small would overfill the caches before any usage arrives.
-const CAUTIOUS_TOKENS: u32 = 16_384;
+/// The largest size that is taken from a load report, which is the most that Qwen2-VL makes of an image.
+const REPORTED_TOKENS_MAX: u32 = 16_384;
 /// A mean follows about this number of requests.
 const MEAN_REQUESTS: u32 = 8;
 /// A request counts towards a mean with at most this multiple of that mean, so that one wrong usage has a small effect.
@@ -45,6 +46,8 @@ pub(crate) struct MediaSizes {
     /// The requests in flight with an assumed size, and whether the last complete one has taught nothing.
     probes: u32,
     lacks_usage: bool,
+    /// The tokens that the items of each such request seem to have together, by the load reports since the last one has ended.
+    reported_tokens: u32,
 }
 
 /// An item while a usage is divided.
@@ -61,9 +64,8 @@ impl MediaSizes {
     pub(crate) fn size(&self, media: &mut Media) {
         let shares = self.shares(media);
         let assumed = shares.iter().filter(|share| share.is_assumed).count() as u32;
-        let is_cautious = self.probes > 0 && !self.lacks_usage;
-        let size_of = |share: &Share| match share.is_assumed && is_cautious {
-            true => share.tokens.max(CAUTIOUS_TOKENS / assumed),
+        let size_of = |share: &Share| match share.is_assumed {
+            true => share.tokens.max(self.reported_tokens / assumed),
             false => share.tokens,
         };
         let least_of = |share: &Share| match share.is_new {
@@ -86,6 +88,19 @@ impl MediaSizes {
     pub(crate) fn on_probe_ended(&mut self, lacks_usage: Option<bool>) {
         self.probes = self.probes.saturating_sub(1);
         self.lacks_usage = lacks_usage.unwrap_or(self.lacks_usage);
+        self.reported_tokens = 0;
+    }
+
+    /// Whether a first usage is awaited, so that only load reports can show a size.
+    pub(crate) fn needs_reports(&self) -> bool {
+        self.probes > 0 && !self.lacks_usage
+    }
+
+    /// A worker with this number of `running` requests uses more KV memory than their sizes explain, by `excess_tokens`.
+    pub(crate) fn on_report(&mut self, excess_tokens: u64, running: u32) {
+        let each = excess_tokens / u64::from(self.probes.min(running).max(1));
+        let tokens = (u64::from(ASSUMED_TOKENS) + each).min(REPORTED_TOKENS_MAX.into());
+        self.reported_tokens = self.reported_tokens.max(tokens as u32);
     }
 
     /// Learns from the prompt tokens that an engine has `counted`. Returns the new estimate of the prompt's length; `None` if the

@@ -53,16 +53,18 @@ fn items_of_later_turns_leave_the_mean_of_first_turns_alone() {
 }
 
 #[test]
-fn prompts_seem_large_only_while_the_first_usage_is_awaited() {
+fn reports_show_sizes_only_while_the_first_usage_is_awaited() {
     let mut sizes = MediaSizes::default();
-    sizes.on_probe();
-    assert_eq!(estimate(&sizes, images(&[1, 2])), CAUTIOUS_TOKENS);
-    sizes.on_probe_ended(None);
-    assert_eq!(estimate(&sizes, images(&[1])), ASSUMED_TOKENS);
-    sizes.on_probe();
-    sizes.on_probe();
+    (0..2).for_each(|_| sizes.on_probe());
+    for (excess, expected) in [(0, ASSUMED_TOKENS), (7_000, 4_012), (100_000, REPORTED_TOKENS_MAX)] {
+        sizes.on_report(excess, 30);
+        assert_eq!(estimate(&sizes, images(&[1])), expected);
+    }
+    assert!(sizes.needs_reports());
+
     sizes.on_probe_ended(Some(true));
     assert_eq!(estimate(&sizes, images(&[1])), ASSUMED_TOKENS);
+    assert!(!sizes.needs_reports());
 }
 
 #[test]
