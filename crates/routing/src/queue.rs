@@ -11,6 +11,7 @@
 //! | `pool` | how a request leaves |
 
 mod allowance;
+mod deadline;
 pub(crate) mod entry;
 pub(crate) mod fit;
 mod free_workers;

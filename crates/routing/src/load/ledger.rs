@@ -194,6 +194,7 @@ impl Ledger {
         worker.own.extra_sequences += demand.count() - 1;
         worker.own.prefill_tokens += demand.new_tokens.into();
         worker.own.prefill_work += demand.new_work;
+        worker.own.media_prefills += u32::from(demand.has_media);
         let older = worker.newest.replace(id);
         worker.oldest.get_or_insert(id);
         if worker.head.is_none() {
@@ -215,10 +216,11 @@ impl Ledger {
         now: Micros,
         slot: Slot,
         context_tokens: u32,
+        memory_tokens: u32,
         sequences: Sequences,
     ) -> Option<ReservationId> {
         let demand = RequestLoad {
-            memory_tokens: context_tokens,
+            memory_tokens,
             context_tokens,
             sequences,
             ..RequestLoad::default()
@@ -226,7 +228,7 @@ impl Ledger {
         let id = self.add(now, slot, demand, Stage::Transfer)?;
         let own = &mut self.worker_mut(slot).own;
         own.transferring += demand.count();
-        own.decode_tokens += u64::from(context_tokens);
+        own.decode_tokens += u64::from(memory_tokens);
         self.settle(now, slot);
         Some(id)
     }

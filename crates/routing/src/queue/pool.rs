@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cairn_index::WorkerId;
 
 use super::allowance::{UNLIMITED, allowance, spare_time};
+use super::deadline::least_ttft;
 use super::entry::{Entry, Footprint, Hold, Needs};
 use super::fit::{AdmissionRequest, Contention, Fit, MemoryWaits, Obstacle, Part, Precedence, fit};
 use super::hint::QueueingHint;
@@ -217,8 +218,8 @@ impl Queue {
         }
         let waited = now.since(entry.arrived);
         let deadline = entry.claim.deadline;
-        let guessed = entry.size.guessed;
-        let misses_deadline = |further| deadline.is_some_and(|deadline| waited.plus(further).since(guessed) > deadline);
+        let misses_deadline = |further| deadline.is_some_and(|deadline| waited.plus(further) > deadline);
+        let ttft = deadline.map_or(Micros(0), |_| least_ttft(view, &entry, choice));
         let is_admitted = u64::from(entry.size.new_tokens) <= room;
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
         if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {
@@ -227,7 +228,7 @@ impl Queue {
         match (exit, obstacle) {
             (Some(Exit::Shutdown), _) => return Ok(Some(self.dispatch(now, &entry, Exit::Shutdown, is_admitted))),
             _ if waiting.is_some_and(|own| own.is_displaced) => return Err(Refusal::Full(self.time_to_empty(view))),
-            _ if misses_deadline(choice.terms.ttft()) => return Err(Refusal::Deadline(self.time_to_empty(view))),
+            _ if misses_deadline(ttft) => return Err(Refusal::Deadline(self.time_to_empty(view))),
             (Some(Exit::Turn), None) if !is_admitted => {
                 return Ok(Some(self.dispatch(now, &entry, Exit::HoldEnded, false)));
             }
@@ -247,7 +248,8 @@ impl Queue {
             entry.next_turn = now.plus(DISPATCH_INTERVAL);
         }
         entry.lane = self.line.insert(entry, needs(&entry));
-        let first_token = || self.expected_wait(view, &entry).plus(choice.soonest_first_token());
+        let soonest = || ttft.min(choice.soonest_first_token().since(entry.size.guessed));
+        let first_token = || self.expected_wait(view, &entry).plus(soonest());
         if waiting.is_none() && deadline.is_some() && misses_deadline(first_token()) {
             self.line.remove(entry.id);
             return Err(Refusal::Deadline(self.time_to_empty(view)));

@@ -141,12 +141,14 @@ impl Routing {
             Some(_) | None => (choice.terms.new_tokens, choice.terms.new_work),
         };
         let decodes_here = sending.decode.is_none();
+        // The engine's report shows how much memory the guessed tokens really take.
+        let certain = |tokens: u32| tokens.saturating_sub(request.guessed_tokens());
         let demand = RequestLoad {
             new_tokens,
             new_work: Work(new_work),
             new_pairs: pairs(new_tokens, request.prompt_tokens.saturating_sub(new_tokens)),
             memory_tokens: if decodes_here {
-                choice.terms.new_tokens.saturating_add(output)
+                certain(choice.terms.new_tokens).saturating_add(output)
             } else {
                 0
             },
@@ -159,6 +161,7 @@ impl Routing {
                 || request.fetches
                 || request.has_assumed_size()
                 || adapter_slots.may_delay(request.adapter),
+            has_media: request.media.is_some(),
             sequences,
         };
         self.note_sending(now, sending.prefill, choice, dispatch, new_work);
@@ -168,8 +171,10 @@ impl Routing {
             work: demand.new_work,
         };
         self.fleet.note_prefill(now, sending.prefill, size);
-        let decode =
-            (sending.decode).and_then(|slot| self.ledger.reserve_transfer(now, slot, context_tokens, sequences));
+        let decode = (sending.decode).and_then(|slot| {
+            self.ledger
+                .reserve_transfer(now, slot, context_tokens, certain(context_tokens), sequences)
+        });
         if !decodes_here && decode.is_none() {
             self.ledger.release(now, prefill);
             return None;

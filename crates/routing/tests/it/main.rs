@@ -11,6 +11,7 @@ mod faults;
 mod fixtures;
 mod group_health;
 mod groups;
+mod guessed_sizes;
 mod hand_over;
 mod herd;
 mod hints;

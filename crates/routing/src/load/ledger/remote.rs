@@ -291,6 +291,7 @@ impl RemoteRouters {
                     _ => entry.prefill_tokens.min(PromptTokens(TOKENS_MAX)),
                 },
                 prefill_work: entry.prefill_work.min(Work(TOKENS_MAX)),
+                media_prefills: 0,
                 decode_tokens: entry.decode_tokens.min(TOKENS_MAX),
                 context_tokens: match entry.waiting > 0 || entry.context_tokens > 0 {
                     true => entry.context_tokens.min(TOKENS_MAX),

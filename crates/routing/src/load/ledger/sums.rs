@@ -22,6 +22,8 @@ pub(crate) struct RequestLoad {
     pub done_work: Work,
     /// Whether the prefill waits for something that the model doesn't know, such as an image or an adapter, or has an unknown size.
     pub is_opaque: bool,
+    /// Whether the prompt has images or other media.
+    pub has_media: bool,
     /// The sequences that the engine generates for the request.
     pub(crate) sequences: Sequences,
 }
@@ -41,6 +43,8 @@ pub struct Reserved {
     pub prefill_tokens: PromptTokens,
     /// Prefill work of waiting requests. For other routers, only the work that is left.
     pub prefill_work: Work,
+    /// Waiting requests with media, whose work is a guess. Other routers don't report these.
+    pub media_prefills: u32,
     /// KV memory of running requests, and of those that wait for KV blocks.
     pub decode_tokens: u64,
     /// Tokens that each step reads for the running requests.
@@ -67,6 +71,7 @@ impl Reserved {
                 self.extra_sequences -= demand.count() - 1;
                 self.prefill_tokens -= demand.new_tokens.into();
                 self.prefill_work -= demand.new_work;
+                self.media_prefills -= u32::from(demand.has_media);
                 self.coming_tokens -= u64::from(demand.context_tokens);
             }
             Stage::Transfer => {

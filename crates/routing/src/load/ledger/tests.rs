@@ -154,7 +154,7 @@ fn hidden_request_waits_while_the_engine_says_so() {
 #[test]
 fn waiting_transfer_takes_memory_and_delays_no_prefill() {
     let mut ledger = Ledger::default();
-    let transfer = ledger.reserve_transfer(ms(0), A, 500, Sequences::ONE).unwrap();
+    let transfer = ledger.reserve_transfer(ms(0), A, 500, 500, Sequences::ONE).unwrap();
     let load = ledger.load(ms(1), A);
     let expected = Reserved {
         requests: 1,
@@ -178,7 +178,7 @@ fn waiting_transfer_takes_memory_and_delays_no_prefill() {
     assert_eq!((own.waiting, own.transferring, own.decode_tokens), (0, 0, 610));
     assert_eq!(ledger.progressed(ms(90), transfer).unwrap().span.took, ms(50));
     ledger.release(ms(90), transfer);
-    let cancelled = ledger.reserve_transfer(ms(91), A, 70, Sequences::ONE).unwrap();
+    let cancelled = ledger.reserve_transfer(ms(91), A, 70, 70, Sequences::ONE).unwrap();
     assert_eq!(ledger.progressed(ms(92), cancelled), None);
     ledger.release(ms(92), cancelled);
     ledger.release(ms(93), prefill);
