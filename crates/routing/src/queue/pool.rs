@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_index::WorkerId;
 
 use super::allowance::{UNLIMITED, allowance, spare_time};
-use super::deadline::least_ttft;
+use super::deadline::{SpeedProbes, least_ttft};
 use super::entry::{Entry, Footprint, Hold, Needs};
 use super::fit::{AdmissionRequest, Contention, Fit, MemoryWaits, Obstacle, Part, Precedence, fit};
 use super::hint::QueueingHint;
@@ -55,6 +55,7 @@ pub(crate) struct Queue {
     /// Time until which exemptions from the hold have used up their share.
     spared_until: Micros,
     awaited: MemoryWaits,
+    probes: SpeedProbes,
     /// The longest wait in the line when the last scan began.
     longest_wait: Micros,
     /// For each waiting request, the workers that are as acceptable as the hinted worker.
@@ -225,10 +226,12 @@ impl Queue {
         if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {
             self.awaited.remove(&choice.prefill_worker());
         }
+        let can_start = exit.is_some() && obstacle.is_none();
+        let is_late = misses_deadline(ttft) && !(can_start && self.probes.admit(view, &entry, choice, ttft));
         match (exit, obstacle) {
             (Some(Exit::Shutdown), _) => return Ok(Some(self.dispatch(now, &entry, Exit::Shutdown, is_admitted))),
             _ if waiting.is_some_and(|own| own.is_displaced) => return Err(Refusal::Full(self.time_to_empty(view))),
-            _ if misses_deadline(ttft) => return Err(Refusal::Deadline(self.time_to_empty(view))),
+            _ if is_late => return Err(Refusal::Deadline(self.time_to_empty(view))),
             (Some(Exit::Turn), None) if !is_admitted => {
                 return Ok(Some(self.dispatch(now, &entry, Exit::HoldEnded, false)));
             }

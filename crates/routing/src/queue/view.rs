@@ -92,6 +92,10 @@ impl<'a> View<'a> {
         Self { now, fleet, ledger }
     }
 
+    pub(super) fn learns_speeds(self) -> bool {
+        !self.fleet.has_fixed_speeds
+    }
+
     /// A worker that a decision has chosen.
     pub(super) fn worker(self, id: WorkerId, class: i32, adapter: &str) -> Option<WorkerView> {
         let slot = self.fleet.slot(id)?;

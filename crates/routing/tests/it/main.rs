@@ -27,6 +27,7 @@ mod revisions;
 mod sequences;
 mod shortlist;
 mod slack;
+mod speed_probes;
 mod structure;
 mod token_counts;
 mod wrong_estimates;
