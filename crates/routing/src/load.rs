@@ -11,4 +11,6 @@ pub(crate) mod ledger;
 pub(crate) mod meter;
 pub(crate) mod slack_budget;
 pub(crate) mod stall;
+pub(crate) mod stall_clock;
+pub(crate) mod stall_debt;
 pub(crate) mod utilization;

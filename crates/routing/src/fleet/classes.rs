@@ -101,6 +101,9 @@ pub(super) struct Classes {
     /// The requests of each class that waited in all routers at the last update.
     waiting: BTreeMap<i32, u64>,
     updated: Option<Micros>,
+    /// The class of the pool's first request, and whether any router has had another class since.
+    first: Option<i32>,
+    pub(super) has_had_several: bool,
 }
 
 impl Fleet {
@@ -116,6 +119,7 @@ impl Fleet {
             pool.loans.served = request.sent;
         }
         let classes = &mut pool.classes;
+        classes.note(key.class);
         let responses = classes.responses.entry(key.class).or_default();
         responses.lengths.on_sent(request.sent);
         let output = responses.lengths.expected(request.limit, capacity_tokens);
@@ -284,6 +288,20 @@ impl Fleet {
         waiting.into_iter().flatten().map(|(_, requests)| requests).sum()
     }
 
+    /// This router, and the others that have requests of a class for a pool. In a pool with one class, the others don't count.
+    pub(crate) fn routers_of_class(&self, pool: &str, class: i32) -> u64 {
+        let Some(pool) = self.pools.get(pool).filter(|pool| pool.classes.has_had_several) else {
+            return 1;
+        };
+        let is_active = |load: &ClassLoad| load.class == class && (load.waiting > 0 || load.running > 0);
+        let others = pool
+            .classes
+            .remote
+            .values()
+            .filter(|(_, loads)| loads.iter().any(is_active));
+        1 + others.count() as u64
+    }
+
     /// `None` if the class leaves no headroom on the worker. A prefill worker frees its slots within a few steps.
     pub(crate) fn headroom(&self, state: &WorkerState, class: i32) -> Option<WorkerHeadroom> {
         let pool = self.pools.get(&state.facts.pool)?;
@@ -336,6 +354,10 @@ impl ClassResponses {
 }
 
 impl Classes {
+    fn note(&mut self, class: i32) {
+        self.has_had_several |= *self.first.get_or_insert(class) != class;
+    }
+
     pub(super) fn remote_needs(&self) -> impl Iterator<Item = Need> {
         let loads = self.remote.values().flat_map(|(_, loads)| loads);
         loads.filter_map(|load| load.need)
@@ -378,6 +400,7 @@ impl Classes {
         }
         let mut loads = loads.to_vec();
         for load in &mut loads {
+            self.note(load.class);
             load.peaks.truncate(MAX_WORKERS_PER_FRAME);
             load.peaks.retain(|(_, tokens)| (1..PEAK_TOKENS_MAX).contains(tokens));
             for (worker, tokens) in &load.peaks {

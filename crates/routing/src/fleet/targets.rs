@@ -15,7 +15,9 @@ const USUAL_TOKENS: f64 = 256.0;
 impl WorkerState {
     /// The slack that a request of this class must respect on the worker.
     pub(crate) fn slack_budget(&self, class: i32, slot: Slot, ledger: &Ledger) -> SlackBudget {
-        SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds)
+        let mut slack_budget = SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds);
+        slack_budget.is_paused = ledger.is_paused(slot, class);
+        slack_budget
     }
 
     /// Brings the slack of the worker's responses up to date.
@@ -62,6 +64,9 @@ impl Fleet {
             }
         }
         ledger.sum_up_group(slot);
+        if let Some(state) = self.get(slot) {
+            ledger.review_stall_debts(now, slot, &state.speeds);
+        }
     }
 
     /// Brings all pools up to date.
@@ -85,7 +90,7 @@ impl Fleet {
 
     /// Whether any worker in `slots` has a response with a TPOT SLO, of `class` or higher.
     pub(crate) fn has_targets(&self, slots: &[Slot], class: i32, ledger: &Ledger) -> bool {
-        let is_running = |slot: &Slot| ledger.slack(*slot).any(|slack| slack.class >= class);
+        let is_running = |slot: &Slot| ledger.slack(*slot).any(|slack| slack.class >= class && slack.has_slo());
         ledger.has_tpot_slos() && slots.iter().any(is_running)
     }
 
@@ -125,6 +130,20 @@ impl Pool {
         leads.iter().for_each(|slot| ledger.sum_up_group(*slot));
         if has_slack && self.expected.is_due(now) {
             self.expect(now, workers, ledger);
+        }
+        if self.classes.has_had_several {
+            self.review_stall_debts(now, workers, ledger);
+        }
+    }
+
+    fn review_stall_debts(&self, now: Micros, workers: &[Option<WorkerState>], ledger: &mut Ledger) {
+        for &slot in &self.slots {
+            ledger.report_without_slo(slot);
+            if let Some(state) = &workers[slot.at()]
+                && ledger.ranks(&slot)[0] == slot
+            {
+                ledger.review_stall_debts(now, slot, &state.speeds);
+            }
         }
     }
 

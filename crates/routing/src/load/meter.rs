@@ -1,5 +1,6 @@
 //! Accumulates a worker's work for all routers. The difference of two readings explains the elapsed time.
 
+use super::stall_clock::StallClock;
 use crate::Micros;
 use crate::average::DecayingSum;
 
@@ -10,6 +11,8 @@ pub(crate) struct Reading {
     /// Prefills that have ended. Other routers' prefills count as tokens at zero context.
     prefill_tokens: f64,
     prefill_pairs: f64,
+    /// The reading of the [`StallClock`].
+    stalled_us: f64,
     /// Integrals over time of the decoding sequences and of their context tokens.
     sequence_us: f64,
     context_us: f64,
@@ -72,6 +75,11 @@ impl Reading {
         }
     }
 
+    /// The time for which prefills have stalled the responses.
+    pub(crate) fn stalled_us_since(&self, earlier: &Self) -> f64 {
+        (self.stalled_us - earlier.stalled_us).clamp(0.0, self.at.since(earlier.at).0 as f64)
+    }
+
     pub(crate) fn since(&self, earlier: &Self) -> Span {
         let took = self.at.since(earlier.at);
         let mean = |sum: f64| (sum / took.0.max(1) as f64).max(0.0);
@@ -99,6 +107,7 @@ pub(crate) struct Meter {
     expert_sequences: f64,
     /// Prefill work of other routers that is in the sums, but hasn't been done.
     others_backlog: f64,
+    pub(crate) stalls: StallClock,
     /// Recent prefill work. The 8 s cover dozens of prompts, but are shorter than a shift in traffic.
     recent_work: DecayingSum<8>,
 }
@@ -109,6 +118,7 @@ impl Meter {
         Reading {
             at: self.sums.at.max(now),
             prefill_tokens: self.sums.prefill_tokens - self.others_backlog,
+            stalled_us: self.stalls.read_us(now),
             sequence_us: self.sums.sequence_us + self.batch.0 * passed,
             context_us: self.sums.context_us + self.batch.1 * passed,
             expert_sequence_us: self.sums.expert_sequence_us + self.expert_sequences * passed,

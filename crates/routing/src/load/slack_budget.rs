@@ -23,6 +23,8 @@ pub(crate) struct SlackBudget {
     higher_late: u32,
     /// The tightest SLO of higher classes that run on the worker, or are expected there.
     pace: Option<Micros>,
+    /// Whether the class [owes](super::stall_debt) time without prefills to higher classes that have no TPOT SLO.
+    pub(crate) is_paused: bool,
 }
 
 /// The misses that a delay counts as, by [`Slack::late`].

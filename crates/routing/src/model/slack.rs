@@ -105,7 +105,8 @@ impl ResponseProgress {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Harm(pub [u32; 1 + PAUSES]);
 
-/// The responses of one class that have a TPOT SLO, on one worker.
+/// The responses of one class that have a TPOT SLO, on one worker. In a frame, an entry that is borrowed and has no `token` instead names
+/// the highest class of the responses without a TPOT SLO.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Slack {
     /// The priority class.
@@ -121,6 +122,20 @@ pub struct Slack {
 }
 
 impl Slack {
+    /// The entry for responses of this class that have no TPOT SLO. It has no harm, so a router that doesn't know its meaning delays nothing.
+    pub(crate) fn without_slo(class: i32) -> Self {
+        Self {
+            class,
+            is_borrowed: true,
+            ..Self::default()
+        }
+    }
+
+    /// False for an entry from [`Slack::without_slo`].
+    pub(crate) fn has_slo(&self) -> bool {
+        !self.is_borrowed || self.token.is_some()
+    }
+
     /// Adds `count` responses with the same `progress`.
     pub(crate) fn add(&mut self, count: f64, progress: &ResponseProgress, forecast: &StepForecast<'_>) {
         let lengths = forecast.lengths;

@@ -55,7 +55,7 @@ pub enum Obstacle {
     Responses,
     /// The prefills of other ranks of the DP group, which would stall the request's response for too long.
     OtherRanks,
-    /// Step time that a higher priority class needs to meet a TPOT SLO.
+    /// Step time that the responses of a higher priority class need.
     Steps,
     /// Slots or KV memory that stay free for the TTFT SLO of a higher priority class.
     Headroom,
@@ -189,7 +189,7 @@ impl AdmissionCheck<'_> {
             Obstacle::NotLent
         } else if self.worker.refuses_adapter {
             Obstacle::AdapterSlot
-        } else if self.crowds_higher_class() {
+        } else if self.crowds_higher_class() || self.owes_higher_class() {
             Obstacle::Steps
         } else if takes_headroom(self.request, self.worker, self.contention) {
             Obstacle::Headroom
@@ -246,6 +246,11 @@ impl AdmissionCheck<'_> {
         let size = self.request.size;
         !self.request.precedence.is_starved
             && slack_budget.crowds_higher_class(load, speeds, size.sequences, size.context_tokens)
+    }
+
+    /// The prefills of the request's class have had their share of a worker on which a higher class has responses without a TPOT SLO.
+    fn owes_higher_class(&self) -> bool {
+        self.worker.slack_budget.is_paused && self.computes_prompt() && !self.request.precedence.is_starved
     }
 
     /// The prefill would put any response of a higher class at risk, or more responses of the same class than the

@@ -12,7 +12,7 @@ use crate::cache::reported_misses::ExpectedHit;
 use crate::choice::cost::sum;
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{RequestLoad, ReservationId};
-
+use crate::load::stall_debt::ChargedPrompt;
 use crate::model::speeds::pairs;
 use crate::queue::{pool::Dispatch, view::View};
 use crate::scaling::lending::PromptUse;
@@ -165,11 +165,20 @@ impl Routing {
             sequences,
         };
         self.note_sending(now, sending.prefill, choice, dispatch, new_work);
-        let prefill = self.ledger.reserve(now, sending.prefill, demand)?;
         let size = PrefillSize {
             tokens: new_tokens.into(),
             work: demand.new_work,
         };
+        let slos = choice.rated.slos;
+        let speeds = &self.fleet.get(sending.prefill)?.speeds;
+        let charged = ChargedPrompt {
+            class: slos.class,
+            size,
+            is_hidden: !request.streamed && decodes_here,
+            routers: self.fleet.routers_of_class(request.pool, slos.class),
+        };
+        self.ledger.add_stall_debt(now, sending.prefill, speeds, &charged);
+        let prefill = self.ledger.reserve(now, sending.prefill, demand)?;
         self.fleet.note_prefill(now, sending.prefill, size);
         let decode = (sending.decode).and_then(|slot| {
             self.ledger
@@ -179,10 +188,12 @@ impl Routing {
             self.ledger.release(now, prefill);
             return None;
         }
-        let slos = choice.rated.slos;
         let borrowed = || self.fleet.borrowed_slo(request.pool, slos.class, request.max_output);
         if let Some(tpot_slo) = slos.tpot_slo.or_else(borrowed) {
             self.ledger.follow(decode.unwrap_or(prefill), tpot_slo);
+        }
+        if slos.tpot_slo.is_none() && request.max_output != 1 {
+            self.ledger.follow_without_slo(decode.unwrap_or(prefill), slos.class);
         }
         Some((prefill, decode))
     }

@@ -28,4 +28,5 @@ mod targets;
 mod training;
 mod twins;
 mod units;
+mod without_tpot_slo;
 mod world;

@@ -256,6 +256,7 @@ impl Ledger {
         let speeds = &group.speeds;
         let mut sum = GroupLoad::default();
         let mut unexplained = 0;
+        let mut waiting_tokens = 0;
         let mut computing = 0.0;
         let mut least_mix = 1f64;
         let mut busiest_batch = (0.0, 0.0);
@@ -286,6 +287,7 @@ impl Ledger {
             sum.running = sum.running.saturating_add(running);
             sum.waiting = sum.waiting.saturating_add(load.waiting());
             sum.own_waiting += load.own.waiting;
+            waiting_tokens += load.prefill_tokens().0;
             unexplained += u64::from(load.unexplained_running + load.unexplained_waiting);
         }
         let token_ns = f64::from(speeds.prefill_ns_per_token) / least_mix
@@ -299,6 +301,7 @@ impl Ledger {
         let group = &mut self.groups.all[id];
         (group.token_ns, group.idle) = (token_ns, idle);
         group.meter.set_load(now, busiest_batch.0, busiest_batch.1, 0);
+        group.meter.stalls.set_waiting(now, waiting_tokens);
         group.meter.set_expert_sequences(sum.running.into());
         if is_progress {
             group.advance(&sum);

@@ -3,8 +3,11 @@
 //! A stream's token count is updated twice a second. In between, and without a stream, the worker's meter gives the
 //! number of steps.
 
+mod without_slo;
+
 use smallvec::SmallVec;
 
+use self::without_slo::WithoutSlo;
 use super::{Ledger, ReservationId, Stage};
 use crate::ids::Slot;
 use crate::load::meter::Reading;
@@ -38,6 +41,7 @@ pub(super) struct Responses {
     slack: SmallVec<[Slack; 1]>,
     /// When the summary expires, and the counts of waiting requests for which the summary holds.
     valid: (Micros, [u32; 3]),
+    without_slo: WithoutSlo,
 }
 
 impl Responses {
@@ -64,6 +68,7 @@ impl Ledger {
 
     pub(super) fn unfollow(&mut self, slot: Slot, id: ReservationId) {
         let responses = &mut self.workers[slot.at()].responses;
+        responses.without_slo.remove(id);
         if let Some(at) = responses.all.iter().position(|response| response.id == id) {
             responses.all.remove(at);
             responses.slack.retain(|_| !responses.all.is_empty());
@@ -95,8 +100,17 @@ impl Ledger {
         Some(progress.tokens)
     }
 
+    /// What a frame reports of this router's responses on a worker.
+    pub(crate) fn own_slack(&self, slot: Slot) -> SmallVec<[Slack; 2]> {
+        let without_slo = self
+            .workers
+            .get(slot.at())
+            .and_then(|w| w.responses.without_slo.report());
+        without_slo.iter().chain(self.summary(slot)).copied().collect()
+    }
+
     /// The slack of this router's responses on a worker.
-    pub(crate) fn own_slack(&self, slot: Slot) -> &[Slack] {
+    fn summary(&self, slot: Slot) -> &[Slack] {
         self.workers.get(slot.at()).map_or(&[], |w| &w.responses.slack)
     }
 
@@ -104,12 +118,12 @@ impl Ledger {
     pub(crate) fn slack(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
         match self.group(slot) {
             Some(group) => group.slack.iter().chain(self.remote_routers.slack(None)),
-            None => self.own_slack(slot).iter().chain(self.remote_routers.slack(Some(slot))),
+            None => self.summary(slot).iter().chain(self.remote_routers.slack(Some(slot))),
         }
     }
 
     pub(super) fn slack_of_rank(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
-        self.own_slack(slot).iter().chain(self.remote_routers.slack(Some(slot)))
+        self.summary(slot).iter().chain(self.remote_routers.slack(Some(slot)))
     }
 
     /// Whether a worker has responses of this router with a TPOT SLO.

@@ -94,6 +94,8 @@ impl Ledger {
         let running = f64::from(worker.own.running() + others.running());
         let context = (worker.own.context_tokens + others.context_tokens) as f64;
         worker.meter.set_load(now, running, context, others.prefill_work.0);
+        let waiting_tokens = worker.own.prefill_tokens + others.prefill_tokens;
+        worker.meter.stalls.set_waiting(now, waiting_tokens.0);
     }
 
     /// Marks the meter if a report shows unseen work or waits for capacity. Reports and reservations are never quite of

@@ -1,6 +1,6 @@
 //! Checks that each waiting request has a reason to wait.
 //!
-//! `docs/queue.md` states the reasons: a cached prefix, and the working set. `docs/targets.md` has slack, headroom and lent engines.
+//! `docs/queue.md` states the reasons: a cached prefix, and the working set. `docs/targets.md` has slack, pauses, headroom and lent engines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,7 +112,8 @@ impl Waits {
         is_trickle: bool,
         call: &Call,
     ) -> Option<(Rule, &'a Engine)> {
-        let may_use = |engine: &&Engine| !may_wait_for_loan(world, is_trickle, engine, call);
+        let may_use =
+            |engine: &&Engine| !may_wait_for_loan(world, is_trickle, engine, call) && !may_pause(world, engine, call);
         let with_room = &Vec::from_iter(with_room.iter().copied().filter(may_use));
         let (is_short, class) = (call.request.tokens <= SHORT_PROMPT, call.request.claim.class);
         let usable = || (with_room.iter().copied()).filter(|engine| is_as_good_as_any(world, engine, call));
@@ -212,6 +213,15 @@ pub fn may_avoid_group(world: &World, rank: &Engine, call: &Call) -> bool {
         .ttft_slo
         .is_some_and(|target| world.now.since(call.arrived) < target);
     ranks_with(world, rank).count() > 1 && claim.tpot_slo.is_some() && has_time
+}
+
+/// Whether a call may pause for a higher class's response that has no TPOT SLO.
+fn may_pause(world: &World, engine: &Engine, call: &Call) -> bool {
+    let mut running = ranks_with(world, engine).flat_map(|rank| &rank.calls);
+    running.any(|id| {
+        let theirs = &world.calls[*id].request.claim;
+        theirs.class > call.request.claim.class && theirs.tpot_slo.is_none()
+    })
 }
 
 /// Whether an engine suits a call, and no failure speaks against it.

@@ -35,7 +35,7 @@ pub enum Rule {
     Peak,
     /// No prompt pauses a group's responses beyond their slack while another engine is idle.
     GroupPause,
-    /// Without targets, a request waits in a router only if it would wait in an engine too, so the queue costs no throughput.
+    /// Without targets or a higher class, a request waits in a router only if it would wait in an engine too. So the queue costs no throughput.
     Depth,
 }
 
@@ -92,7 +92,7 @@ pub fn check(plan: &Plan, run: &Run) -> Vec<Finding> {
             Rule::Pace => keeps_pace(plan, run, &own, &twin),
             Rule::Refusals => is_not_refused(&own, &twin),
             Rule::Peak => is_not_sacrificed(&own, &twin),
-            Rule::Depth => gets_as_much(&own, &twin),
+            Rule::Depth => gets_as_much(plan, client, &own, &twin),
             Rule::GroupPause => None,
         };
         findings.extend(verdict.map(finding));
@@ -233,11 +233,15 @@ fn is_not_sacrificed(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     Some((own_s <= 1.5 * twin_s, figures))
 }
 
-/// Engines that compute several prompts at once get through fewer if the queue gives them too few.
-fn gets_as_much(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+/// Engines that compute several prompts at once get through fewer if the queue gives them too few. Below a higher class, prefills get half of
+/// an engine's time, and a pipeline has to fill again after each pause (`docs/targets.md`).
+fn gets_as_much(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let class = plan.clients[client].claim.class;
+    let has_higher = plan.clients.iter().any(|other| other.claim.class > class);
+    let least_share = if has_higher { 0.25 } else { 0.8 };
     let [own, twin] = [own, twin].map(|sample| sample.calls.iter().map(|call| call.request.tokens).sum::<u32>());
     Some((
-        10 * own >= 8 * twin,
+        f64::from(own) >= least_share * f64::from(twin),
         format!("its users sent {own} prompt tokens, and {twin} without the queue"),
     ))
 }

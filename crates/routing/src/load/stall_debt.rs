@@ -1,0 +1,93 @@
+//! The time without prefills that a priority class owes the responses of higher classes that have no TPOT SLO (ADR 26).
+//!
+//! The debt is a token bucket. Each second of the class's prefills adds a second, and each second without any prefill pays one back. So the
+//! class gets half of the time that other prefills leave, and its prefills at most double the TPOT of the higher classes.
+
+use super::meter::Reading;
+use crate::Speeds;
+use crate::units::PrefillSize;
+
+/// A class that has left time unused may compute this much longer. Otherwise, even the requests of a light class would often wait.
+const CREDIT_US: f64 = 300_000.0;
+/// A prompt that waits for a slot or for memory stalls nobody meanwhile. It counts with at most this multiple of its estimated time.
+const HELD_UP_FACTOR: f64 = 4.0;
+
+/// The debt of one class on one worker or DP group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StallDebt {
+    pub(crate) class: i32,
+    /// The meter when the class sent its latest prompt, and the debt at that time.
+    from: Reading,
+    owed_us: f64,
+    /// The prompt tokens of the class that were waiting from that time on.
+    tokens: f64,
+}
+
+/// The prefills of a worker or DP group at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PrefillProgress<'a> {
+    pub(crate) reading: Reading,
+    /// The prompt tokens that the reading doesn't have yet.
+    pub(crate) waiting_tokens: u64,
+    pub(crate) speeds: &'a Speeds,
+}
+
+/// A prompt that the router sends to a worker.
+pub(crate) struct ChargedPrompt {
+    pub(crate) class: i32,
+    pub(crate) size: PrefillSize,
+    /// Whether the router won't see the end of the prefill.
+    pub(crate) is_hidden: bool,
+    /// The routers that send such prompts. A router doesn't know the classes of the others' prefills, and assumes that each sends as much.
+    pub(crate) routers: u64,
+}
+
+impl StallDebt {
+    pub(crate) fn new(class: i32, reading: Reading) -> Self {
+        Self {
+            class,
+            from: reading,
+            owed_us: -CREDIT_US,
+            tokens: 0.0,
+        }
+    }
+
+    /// Whether the class has to pause.
+    pub(crate) fn is_owed(&self, progress: &PrefillProgress<'_>) -> bool {
+        self.at(progress).owed_us > 0.0
+    }
+
+    /// Adds a prompt that is about to be sent. Its time counts while the worker computes it, so the ranks of a group can begin together.
+    pub(crate) fn add(&mut self, progress: &PrefillProgress<'_>, tokens: u64) {
+        *self = self.at(progress);
+        self.tokens += tokens as f64;
+    }
+
+    /// Cancels the debt for prefills that have stalled nobody. The waiting prompts still count, because a response may begin behind them.
+    pub(crate) fn cancel(&mut self) {
+        self.owed_us = self.owed_us.min(0.0);
+    }
+
+    /// The debt at a later moment. The classes share the stall in proportion to their tokens.
+    fn at(&self, progress: &PrefillProgress<'_>) -> Self {
+        let span = progress.reading.since(&self.from);
+        let waiting_tokens = progress.waiting_tokens as f64;
+        let all_tokens = span.prefill_tokens.max(span.expert_tokens) + waiting_tokens;
+        let share = (self.tokens / all_tokens.max(1.0)).min(1.0);
+
+        let stalled_us = progress.reading.stalled_us_since(&self.from);
+        let mut own_us = share * stalled_us;
+        if span.was_held_up {
+            let estimated_us = self.tokens * f64::from(progress.speeds.prefill_ns_per_token) * 1e-3;
+            own_us = own_us.min(HELD_UP_FACTOR * estimated_us);
+        }
+
+        let free_us = span.took.0 as f64 - stalled_us;
+        Self {
+            class: self.class,
+            from: progress.reading,
+            owed_us: (self.owed_us + own_us - free_us).max(-CREDIT_US),
+            tokens: share * waiting_tokens,
+        }
+    }
+}

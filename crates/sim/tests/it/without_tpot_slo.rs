@@ -1,0 +1,199 @@
+//! A higher class without a TPOT SLO shares an engine's time with the prefills of lower classes, and neither side stops.
+
+use cairn_fleet::engine_model::{ModelConfig, Timing};
+use cairn_index::Role;
+use cairn_routing::{Claim, Micros};
+
+use crate::scenario::{Arrivals, Client, Engines, Run, Scenario, judge};
+use crate::world::{Settings, seconds};
+
+const DURATION_S: u64 = 120;
+
+/// Chat and a job on a fleet. In [`Case::default`], a response takes 4 s alone, and a prompt of the job 0.5 s.
+#[derive(Clone)]
+struct Case {
+    engines: Vec<Engines>,
+    routers: usize,
+    chat: Client,
+    /// Further traffic, which also runs without the job.
+    others: Vec<Client>,
+    job: Client,
+}
+
+fn engines(count: usize, role: Role) -> Engines {
+    let model = ModelConfig {
+        block_size: 64,
+        gpu_blocks: 200_000 / 64,
+        max_model_len: 60_000,
+        max_num_seqs: 32,
+        timing: Timing {
+            step_base_s: 0.02,
+            prefill_token_s: 2e-4,
+            prefill_pair_s: 2e-10,
+            decode_sequence_s: 6e-6,
+            decode_context_s: 5e-9,
+            ..Timing::default()
+        },
+        ..ModelConfig::default()
+    };
+    Engines {
+        role,
+        names_slots: true,
+        ..Engines::new(count, model)
+    }
+}
+
+impl Default for Case {
+    fn default() -> Self {
+        let chat = Claim {
+            ttft_slo: Some(seconds(5)),
+            ..Claim::default()
+        };
+        let job = Claim {
+            class: -10,
+            ..Claim::default()
+        };
+        Self {
+            engines: vec![engines(1, Role::Both)],
+            routers: 1,
+            chat: Client::new(chat, Arrivals::Burst(7, seconds(15)), 50, 200),
+            others: Vec::new(),
+            job: Client::new(job, Arrivals::users(16), 2_400, 16),
+        }
+    }
+}
+
+impl Case {
+    fn run(&self, clients: &[Client]) -> Run {
+        let scenario = Scenario {
+            settings: Settings {
+                routers: self.routers,
+                ..Settings::default()
+            },
+            engines: self.engines.clone(),
+            ..Scenario::default()
+        };
+        Run::new(scenario.world(), 0, clients, seconds(DURATION_S))
+    }
+
+    /// The chat's median latency and the job's throughput, as multiples of what each gets alone.
+    fn ratios(&self) -> [f64; 2] {
+        let without_job = self.run(&[&[self.chat], &self.others[..]].concat());
+        let only_job = self.run(&[self.job]);
+        let both = self.run(&[&[self.chat, self.job], &self.others[..]].concat());
+        [
+            both.of(0).whole_s(0.5) / without_job.of(0).whole_s(0.5),
+            both.of(1).served() as f64 / only_job.of(0).served() as f64,
+        ]
+    }
+}
+
+/// Whether the chat takes at most three times as long as alone, and the job keeps a quarter, after this change of the default case.
+fn shares(name: &str, change: impl FnOnce(&mut Case)) -> (bool, String) {
+    let mut case = Case::default();
+    change(&mut case);
+    let [latency, throughput] = case.ratios();
+    (
+        latency <= 3.0 && throughput >= 0.25,
+        format!("{name}: {latency:.2} times the chat's latency, {throughput:.2} of the job's throughput"),
+    )
+}
+
+#[test]
+fn chat_keeps_its_pace_whatever_the_slos_and_classes() {
+    judge([
+        shares("only a TTFT SLO", |_| {}),
+        shares("no SLO", |case| case.chat.claim.ttft_slo = None),
+        shares("others of its class have a loose TPOT SLO", |case| {
+            let mut other = case.chat.after(seconds(7));
+            other.claim.tpot_slo = Some(seconds(1));
+            case.others.push(other);
+        }),
+        shares("job of class 0", |case| {
+            case.chat.claim.class = 10;
+            case.job.claim.class = 0;
+        }),
+        shares("job with loose SLOs", |case| {
+            case.job.claim.ttft_slo = Some(seconds(60));
+            case.job.claim.tpot_slo = Some(seconds(2));
+        }),
+        shares("chat of a negative class", |case| {
+            case.chat.claim.class = -1;
+            case.chat.claim.ttft_slo = None;
+        }),
+    ]);
+}
+
+#[test]
+fn chat_keeps_its_pace_whatever_the_load() {
+    judge([
+        shares("chat without streams", |case| case.chat.streamed = false),
+        shares("no streams", |case| {
+            case.chat.streamed = false;
+            case.job.streamed = false;
+        }),
+        shares("long prompts", |case| case.job.prompt = [10_000; 2]),
+        shares("short prompts", |case| {
+            case.job.prompt = [300; 2];
+            case.job.output = [2; 2];
+        }),
+        shares("chat without pauses", |case| case.chat.arrivals = Arrivals::Random(2.0)),
+        shares("chat whose prompts take a third of the time", |case| {
+            case.chat.arrivals = Arrivals::Random(1.0);
+            case.chat.prompt = [1_600; 2];
+            case.chat.claim.class = 10;
+            case.job.claim.class = 0;
+        }),
+        shares("job that fills the slots", |case| {
+            case.chat.claim.ttft_slo = None;
+            case.job.arrivals = Arrivals::users(64);
+            case.job.output = [500, 1_500];
+        }),
+        shares("job that begins during a response", |case| {
+            case.chat.arrivals = Arrivals::ONCE;
+            case.chat.output = [1_500; 2];
+            case.job.start = Micros::from_ms(500);
+        }),
+    ]);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn chat_keeps_its_pace_whatever_the_fleet() {
+    judge([
+        shares("job in another router", |case| {
+            case.routers = 2;
+            case.chat.router = Some(0);
+            case.job.router = Some(1);
+        }),
+        shares("four routers", |case| case.routers = 4),
+        shares("three routers without streams", |case| {
+            case.routers = 3;
+            case.chat.streamed = false;
+            case.job.streamed = false;
+        }),
+        shares("three engines without SLOs", |case| {
+            case.engines[0].count = 3;
+            case.chat.claim.ttft_slo = None;
+        }),
+        shares("P/D", |case| {
+            case.engines = vec![engines(1, Role::Prefill), engines(1, Role::Decode)]
+        }),
+        shares("DP group", |case| case.engines[0].model.timing.ranks = 4),
+        shares("DP group and two routers", |case| {
+            case.engines[0].model.timing.ranks = 4;
+            case.routers = 2;
+        }),
+        shares("pipeline", |case| case.engines[0].model.timing.stages = 4),
+    ]);
+}
+
+/// The chat runs on one of four engines at a time.
+#[test]
+fn job_pauses_only_where_the_chat_runs() {
+    let mut case = Case::default();
+    case.engines[0].count = 4;
+    case.chat.claim.ttft_slo = None;
+    let [_, throughput] = case.ratios();
+    assert!(throughput >= 0.85, "{throughput}");
+}
