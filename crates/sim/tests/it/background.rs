@@ -66,7 +66,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Micros) -> (f64, us
 }
 
 /// The control has an SLO that no response misses, because the job also pauses for responses without one.
-/// `docs/limits.md` states what this allows.
+/// For that, the job, which has class 0, may lose two thirds of its throughput.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn batch_job_leaves_interactive_responses_their_pace() {

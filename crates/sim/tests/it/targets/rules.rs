@@ -1,7 +1,6 @@
 //! The rules of targets. Most compare a run with a twin, which lacks the one thing that must do no harm.
 //!
 //! Twins send the same requests, but any difference changes all later choices. So the bounds leave room for chance.
-//! `docs/limits.md` states what they allow.
 
 use std::ops::Range;
 
@@ -153,7 +152,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
 /// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. Chance also decides whether
 /// a long prompt waits for the slack of its own class. That wait takes up to eight times its prefill, for as long as both share an engine.
 /// A user who waits longer also sends fewer requests. `docs/targets.md` states that wait.
-/// `docs/limits.md` states what this allows.
+/// Beyond that, the client may get 30 % fewer responses, and 1.5 times the median TTFT plus 0.3 s and half of the longest prefill.
 fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let prefill_s = |client: &Client| prefill_s(&plan.engine.timing, client.prompt[1]);
     let (longest_s, client) = (
@@ -182,7 +181,8 @@ fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'
 }
 
 /// Applies if nearly all responses of the twin have a tenth of their target to spare. Overdue requests may take another tenth, but
-/// take it in whole prefills, which no response can catch up with, so those are excused (`docs/limits.md`).
+/// take it in whole prefills, which no response can catch up with, so those are excused.
+/// A fifth of the responses may exceed the SLO by more than a tenth.
 fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let claim = twin.calls[0].request.claim;
     let target_s = claim.tpot_slo?.ms() / 1e3;
@@ -204,8 +204,8 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
         });
         pauses.map(|(.., prefill_s)| *prefill_s).fold(0.0, f64::max)
     };
-    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. The error can last for a minute
-    // (`docs/limits.md`).
+    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. The error can last for a minute,
+    // in which the TPOT may be a further quarter longer.
     let error = if plan.is_taught { 1.0 } else { 1.25 };
     let share = own.share_in_pace(error * target_s / 0.9, excused_s);
     let [own_ms, twin_ms] = [own, twin].map(|calls| 1e3 * calls.token_s(0.5));
@@ -214,7 +214,7 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
 }
 
 /// Applies if the twin is far from its deadline. Chance can still put a few requests behind a long prompt.
-/// `docs/limits.md` states what this allows.
+/// So 2 % of the requests may be rejected.
 fn is_not_refused(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let deadline_s = twin.calls[0].request.claim.deadline?.ms() / 1e3;
     let (refused, all) = (own.refused(), own.calls.len());

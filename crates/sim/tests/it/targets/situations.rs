@@ -41,6 +41,7 @@ fn long_prompts_wait_for_the_slack_of_their_own_class() {
 }
 
 /// Two stages and prompts of unequal lengths give a probe its smallest gain. Some seeds lose throughput, so the median needs more.
+/// The worst of these 11 runs loses 12 %. `CAIRN_TARGETS_FIGURES=true` prints the tokens.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn documents_queue_for_short_pipelines() {
