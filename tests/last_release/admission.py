@@ -1,6 +1,7 @@
 """Gives routers of both programs the same key files and edits, and compares which clients they admit.
 
-There is a client for each line that a file has ever had, and one without a key. Any change of who is admitted is a difference.
+There is a client for each line that a file has ever had, and one without a key. Any change of who is admitted is a difference,
+unless a key gets in that the manual admits.
 """
 
 import functools
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import client
-from difference import Case, Difference, Programs, facts_of
+from difference import SAFER, Case, Difference, Programs, facts_of
 from key_edits import OPERATORS, Setup, draw_setups
 from key_lines import Line, secret_in
 from mock_engine import MockEngine, Reply, Request
@@ -41,6 +42,10 @@ class Client:
 
     def is_entitled(self, setup: Setup) -> bool:
         return self.line is not None and self.line.is_key and self.is_at_own_door() and self.is_listed(setup)
+
+    def has_valid_secret(self, setup: Setup) -> bool:
+        """Whether the manual's rule admits this client."""
+        return self.line is not None and secret_in(self.line.text) == self.line.value and self.is_at_own_door() and self.is_listed(setup)
 
 
 # The admitted clients after each edit. `None` if the router didn't start, which ends the list.
@@ -198,7 +203,8 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
         elif who in by_old - by_new:
             yield "locked out", step
         elif who in by_new - by_old:
-            yield "gets in", step
+            if not (who.is_entitled(setups[step]) and who.has_valid_secret(setups[step])):
+                yield "gets in", step
         elif who in by_new and not who.is_entitled(setups[step]):
             if has_wavered(who, setups, new, step) and not has_wavered(who, setups, old, step):
                 yield "an edit lets in", step
@@ -207,7 +213,9 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
 def facts_about(who: Client, setups: list[Setup], new: History, old: History, step: int) -> frozenset[str]:
     setup = setups[step]
     has_had_tenants = any(each.tenants or each.has_tenants_file for each in setups[: step + 1])
+    needs_secret = setup.has_engine_key or has_had_tenants or (who.door == OPERATOR_PATHS and OPERATORS in setup.files)
     conditions: dict[str, object] = {
+        SAFER: needs_secret and not who.has_valid_secret(setup) and who not in (new[step] or ()),
         "listed": who.is_listed(setup),
         "own door": who.is_at_own_door(),
         "removed": who.line and not who.is_listed(setup),
@@ -227,7 +235,7 @@ def facts_about(who: Client, setups: list[Setup], new: History, old: History, st
 
 def facts_about_start(setup: Setup) -> frozenset[str]:
     lacks_token = OPERATORS in setup.files and not any(secret_in(line.text) for line in setup.lines(OPERATORS))
-    return facts_of(when={"the token file has no secret by the grammar": lacks_token})
+    return facts_of(when={SAFER: lacks_token, "the token file has no secret by the grammar": lacks_token})
 
 
 def compare(programs: Programs, case: Case) -> list[Difference]:

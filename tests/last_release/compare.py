@@ -77,4 +77,7 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except pytest.skip.Exception as error:
+        sys.exit(f"not all inputs were compared, because {error}; run `cargo xtask verify install`")

@@ -6,6 +6,9 @@ from pathlib import Path
 
 from testkit import HANG_SECONDS
 
+# The fact that the new program keeps out somebody who has no right to get in, or rejects a file that protects nothing.
+SAFER = "safer"
+
 
 @dataclass(frozen=True)
 class Programs:
@@ -40,9 +43,25 @@ class Difference:
     facts: frozenset[str] = frozenset()
     # Whether chance can't be the cause, as with a crash. Such a difference needn't recur.
     is_certain: bool = False
+    # The share of the old result that the subject keeps. `None` if the result is only yes or no.
+    kept: float | None = None
+    # The share of its rate that the subject keeps while a higher class is active. `None` unless a higher class gains.
+    kept_next_to_gain: float | None = None
 
     def has(self, kind: str, *facts: str) -> bool:
         return self.kind == kind and self.facts >= set(facts)
+
+
+@dataclass(frozen=True)
+class Loss:
+    """A measured result that is clearly worse. The fields are those of `Difference`."""
+
+    kind: str
+    detail: str
+    kept: float
+
+    def of(self, subject: str, facts: frozenset[str]) -> Difference:
+        return Difference(self.kind, subject, self.detail, facts, kept=self.kept)
 
 
 def facts_of(*always: str, when: dict[str, object]) -> frozenset[str]:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import admission
+import applications
 import live_fleets
 import replays
 import starts
@@ -48,12 +49,14 @@ INPUTS = {
     for each in (
         # Near a tipping point, such as the loan of an engine, any change of routing wins some variants and loses others. A loss in a third
         # of the variants recurs 6 times in 8 with a chance of 2 %, and a loss in nine tenths of them with a chance of 96 %.
-        Input("replays", replays.compare, repeats=6, misses_max=2, jobs=2, fixed_seeds=(*range(40), *FOUND_REPLAYS), time_share=0.4),
-        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=(*range(40), *FOUND_KEYS), time_share=0.15),
+        Input("replays", replays.compare, repeats=6, misses_max=2, jobs=2, fixed_seeds=(*range(40), *FOUND_REPLAYS), time_share=0.3),
+        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=(*range(40), *FOUND_KEYS), time_share=0.1),
         Input("starts", starts.compare, repeats=1, misses_max=0, jobs=2, fixed_seeds=range(16), time_share=0.05),
-        Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.2),
+        Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.1),
         # Seeds 16 and 43 have short responses next to another tenant's long ones. In 261 and 672, many fairness ids overload the engine.
-        Input("timeouts", timeouts.compare, repeats=3, misses_max=0, jobs=8, fixed_seeds=(*range(4), 16, 43, 261, 672), time_share=0.2),
+        Input("timeouts", timeouts.compare, repeats=3, misses_max=0, jobs=8, fixed_seeds=(*range(4), 16, 43, 261, 672), time_share=0.15),
+        # Seven seeds in a row have each main load, engine family and gateway.
+        Input("applications", applications.compare, repeats=3, misses_max=0, jobs=7, fixed_seeds=range(7), time_share=0.3),
     )
 }
 
@@ -139,7 +142,7 @@ class Search:
         unwanted: dict[tuple[str, str], Difference] = {}
         wanted = set()
         for difference in differences:
-            if any(difference.has(each.kind, *each.facts) for each in self._wanted):
+            if any(each.covers(difference) for each in self._wanted):
                 wanted.add((difference.kind, difference.subject))
             else:
                 unwanted.setdefault((difference.kind, difference.subject), difference)

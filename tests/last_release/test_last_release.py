@@ -3,41 +3,29 @@
 import dataclasses
 import re
 import subprocess
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import admission
+import applications
 import pytest
 import replays
+import senders
 import timeouts
-from difference import Case, Difference, Programs
+import users
+from difference import SAFER, Case, Difference, Programs
+from families import FAMILIES
+from gateways import GATEWAYS
 from key_edits import OPERATORS, Setup
 from key_lines import Line, secret_in
 from replays import Results, losses
-from search import INPUTS, RELEASES, Search, release, until
+from search import INPUTS, RELEASES, Search, release
 from testkit import ROOT, cairn_binary
-from wanted import WANTED, Wanted
+from wanted import WANTED, Ground, Wanted
 
-RELEASE_0_8, RELEASE_0_9 = "ce55e4b", "9235507"
 KEY = "4f9c2b7a1d3e5f60a8b1c7d2e9f30516"
-WAVERED = "only the new router wavered"
-# The regressions of 0.9.0, each as the kind and the facts of a difference from 0.8.0.
-REGRESSIONS = {
-    "replays": [("throughput", "batch job", "the others are trickles", "one engine decodes")],
-    "admission": [
-        ("locked out", "weak key", "listed", WAVERED),
-        ("an edit lets in", WAVERED),
-        ("locked out", "random key", "in an unusual variable"),
-        ("locked out", "random key with a word", "plain"),
-        ("gets in", "removed", "no tenant is left"),
-        ("no start",),
-    ],
-    "live-fleets": [("finding", "revision_worse")],
-    "timeouts": [("rejections", "another tenant has longer responses", "the old router served nine tenths")],
-}
 # These inputs mostly wait, so they run at the same time.
-WAITING = "live-fleets", "timeouts"
+WAITING = "live-fleets", "timeouts", "applications"
 each_group = pytest.mark.parametrize("names", [*((name,) for name in INPUTS if name not in WAITING), WAITING], ids="+".join)
 
 
@@ -66,23 +54,52 @@ def test_program_is_no_worse_than_itself(names):
     assert_not_worse(Programs(new=cairn_binary(), old=cairn_binary()), names)
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("name", REGRESSIONS)
-def test_search_finds_the_regressions_of_0_9(name):
-    search = Search(Programs(new=released(RELEASE_0_9), old=released(RELEASE_0_8)), wanted=())
-    missing = REGRESSIONS[name]
+def harmed(folder, edit):
+    """Today's program, with a `sed` command applied to each role's settings."""
+    return script(folder / "harmed", f'[ "$4" = --config ] && sed -i \'{edit}\' "$5"\nexec {cairn_binary()} "$@"')
 
-    def compare(programs, case):
-        """Leaves out the other differences, because their repeats would take most of the time."""
-        return [each for each in INPUTS[name].compare(programs, case) if any(each.has(*regression) for regression in missing)]
 
-    for outcome in search.run(dataclasses.replace(INPUTS[name], compare=compare), until(time.monotonic() + 900, first_seed=0)):
-        if outcome.worse:
-            print(f"seed {outcome.seed}: {outcome.worse}")
-        missing = [regression for regression in missing if not any(each.has(*regression) for each in outcome.worse)]
-        if not missing:
-            break
-    assert not missing
+def found(name, seed, new):
+    [outcome] = Search(Programs(new, cairn_binary()), wanted=()).run(INPUTS[name], [seed])
+    return outcome.worse
+
+
+ONE_SLOT = "s/^max_num_seqs = .*/max_num_seqs = 1/"
+SMALL_BODIES = "s/^learn_speeds = .*/max_body_bytes = 2048/"
+HARMS = [
+    pytest.param(
+        "admission", 1, "/^operator_token_file/s/operators.key/metrics.key/", "locked out", ["operator paths"], id="another token"
+    ),
+    *(
+        pytest.param(*harm, id=name, marks=pytest.mark.soak)
+        for name, harm in {
+            "small bodies": ("live-fleets", 0, SMALL_BODIES, "status", []),
+            "one slot of a few": ("timeouts", 261, ONE_SLOT, "throughput", []),
+            "one slot of many": ("applications", 21, ONE_SLOT, "throughput", ["media"]),
+            "cut uploads": ("applications", 0, "s/^body_timeout_ms = .*/body_timeout_ms = 500/", "errors", ["uploads"]),
+        }.items()
+    ),
+]
+
+
+@pytest.mark.parametrize(("name", "seed", "edit", "kind", "facts"), HARMS)
+def test_harmful_setting_is_reported(tmp_path, name, seed, edit, kind, facts):
+    worse = found(name, seed, harmed(tmp_path, edit))
+    assert any(each.has(kind, *facts) for each in worse), worse
+
+
+def test_harmful_option_of_a_replay_is_reported(tmp_path):
+    new = script(tmp_path / "harmed", f'exec {cairn_binary()} "$@" --deadline=10ms')
+    assert "rejections" in {each.kind for each in found("replays", 1, new)}
+
+
+def test_fixed_seeds_have_each_kind_of_application():
+    deployments = [applications.draw_deployment(seed) for seed in INPUTS["applications"].fixed_seeds]
+    all_senders = [sender for each in deployments for sender in each.senders]
+    assert {each.family for each in deployments} == set(FAMILIES)
+    assert {each.gateway for each in deployments} == set(GATEWAYS)
+    assert {each.kind for each in all_senders} == {*senders.MAIN_KINDS, senders.QUESTIONS, senders.NEWCOMERS, senders.TOO_LONG}
+    assert {each.is_streamed for each in all_senders if each.media} == {False, True}
 
 
 def test_wanted_differences_are_against_the_last_release():
@@ -138,25 +155,86 @@ def test_error_is_reported_although_it_does_not_recur(any_programs):
     ],
 )
 def test_wanted_entry_needs_its_release_kind_and_facts(any_programs, against, kind, facts, is_covered):
-    difference = Difference("throughput", "job", "half", frozenset(["P/D", "batch job", "deadline"]))
-    assert (worse(any_programs, lambda *_: [difference], [Wanted(against, kind, facts, "reason", "words")]) == []) == is_covered
+    difference = Difference("throughput", "job", "a tenth", frozenset(["P/D", "batch job", "deadline"]), kept=0.9)
+    entry = Wanted(against, kind, facts, Ground.SMALL, "reason", "words")
+    assert (worse(any_programs, lambda *_: [difference], [entry]) == []) == is_covered
 
 
 @pytest.mark.parametrize(
-    ("slo_attainment", "change", "kinds"),
+    ("measured", "grounds"),
     [
-        (0.9, {"throughput": 90, "rejected": 14, "slo_attainment": 0.86, "latency_s": 60}, []),
-        (0.9, {"throughput": 70}, ["throughput"]),
-        (0.9, {"throughput": 70, "rejected": 0}, []),
-        (0.9, {"rejected": 20}, ["rejections"]),
-        (0.9, {"slo_attainment": 0.8}, ["SLO attainment"]),
-        (None, {"latency_s": 20}, ["latency"]),
-        (None, {"latency_s": 20, "rejected": 0}, []),
+        ({}, []),
+        ({"facts": frozenset([SAFER])}, [Ground.SAFETY]),
+        ({"kept": 0.8}, [Ground.SMALL]),
+        ({"kept": 0.79}, []),
+        ({"kept": 0.1, "kept_next_to_gain": 0.25}, [Ground.HIGHER_CLASS]),
+        ({"kept": 0.5, "kept_next_to_gain": 0.24}, []),
+    ],
+)
+def test_entry_covers_nothing_beyond_its_ground(measured, grounds):
+    difference = Difference("latency", "job", "", **measured)
+    assert [ground for ground in Ground if Wanted("1.2.3", "latency", (), ground, "reason", "words").covers(difference)] == grounds
+
+
+@pytest.mark.parametrize(
+    ("chat_latency_s", "lasting_rate", "expected"),
+    [
+        (5, 30, {("throughput", "job"): 0.3, ("latency", "job"): 0.3}),
+        (5, 90, {("throughput", "job"): 0.7, ("latency", "job"): 0.9}),
+        (10, 30, {("throughput", "job"): None, ("latency", "job"): None}),
+        (100, 30, {("throughput", "job"): None, ("latency", "job"): None, ("latency", "chat"): None}),
+    ],
+)
+def test_rate_is_measured_while_a_higher_class_gains(monkeypatch, any_programs, tmp_path, chat_latency_s, lasting_rate, expected):
+    chat = replays.Sender("chat", replays.TRAFFIC[0], 0, 0, 1, 0, (0, replays.SECONDS), True, True)
+    old = Results(requests=100, rejected=0, throughput=100, slo_attainment=None, latency_s=10)
+
+    def play(programs, fleet, both, details, folder):
+        job = dataclasses.replace(old, throughput=lasting_rate if both[0].span_s[1] > both[1].span_s[1] else 70, latency_s=80)
+        return replays.Replayed({"chat": dataclasses.replace(old, latency_s=chat_latency_s), "job": job}, {"chat": old, "job": old})
+
+    monkeypatch.setattr(replays, "draw_senders", lambda *_: [chat, dataclasses.replace(chat, name="job", priority=-1)])
+    monkeypatch.setattr(replays, "play", play)
+    differences = replays.compare(any_programs, Case(0, 0, tmp_path))
+    assert {(each.kind, each.subject.split()[0]): each.kept_next_to_gain for each in differences} == expected
+
+
+@pytest.mark.parametrize("slo_attainment", [0.9, None])
+@pytest.mark.parametrize(
+    ("change", "kinds"),
+    [
+        ({"throughput": 90, "rejected": 14, "latency_s": 12}, []),
+        ({"throughput": 70}, ["throughput"]),
+        ({"throughput": 70, "latency_s": 20, "rejected": 0}, []),
+        ({"rejected": 20}, ["rejections"]),
+        ({"latency_s": 14}, ["latency"]),
+        ({"latency_s": 14, "rejected": 9}, ["latency"]),
     ],
 )
 def test_only_a_clear_loss_is_a_difference(slo_attainment, change, kinds):
     old = Results(requests=100, rejected=10, throughput=100, slo_attainment=slo_attainment, latency_s=10)
-    assert [kind for kind, _ in losses(dataclasses.replace(old, **change), old)] == kinds
+    assert [each.kind for each in losses(dataclasses.replace(old, **change), old)] == kinds
+
+
+@pytest.mark.parametrize(("slo_attainment", "kinds"), [(0.86, []), (0.8, ["SLO attainment"])])
+def test_five_points_of_slo_attainment_are_a_loss(slo_attainment, kinds):
+    old = Results(requests=100, rejected=10, throughput=100, slo_attainment=0.9, latency_s=10)
+    assert [each.kind for each in losses(dataclasses.replace(old, slo_attainment=slo_attainment), old)] == kinds
+
+
+@pytest.mark.parametrize(
+    ("served_s", "errors", "kinds"),
+    [
+        ([5] * 13, 4, []),
+        ([1] * 11, 0, ["throughput"]),
+        ([1] * 15, 8, ["errors"]),
+        ([1] * 20, 30, []),
+        ([7] * 20, 0, ["latency"]),
+    ],
+)
+def test_application_loses_only_by_counts_or_large_ratios(served_s, errors, kinds):
+    new = users.Results(served_s, ["status 429"] * errors)
+    assert [each.kind for each in applications.losses(new, users.Results([1] * 20, ["status 429"] * 2))] == kinds
 
 
 @pytest.mark.parametrize(
@@ -167,11 +245,11 @@ def test_rejection_is_a_loss_only_in_place_of_a_response(served, rejected, kinds
     def outcomes(served, rejected):
         return Counter({timeouts.SERVED: served, timeouts.REJECTED: rejected, timeouts.FAILED: 70 - served - rejected})
 
-    assert [kind for kind, _ in timeouts.losses(outcomes(served, rejected), outcomes(40, 10))] == kinds
+    assert [each.kind for each in timeouts.losses(outcomes(served, rejected), outcomes(40, 10))] == kinds
 
 
 def is_wanted(kind, facts):
-    return any(Difference(kind, "anybody", "", facts).has(each.kind, *each.facts) for each in WANTED)
+    return any(each.covers(Difference(kind, "anybody", "", facts)) for each in WANTED)
 
 
 @pytest.mark.parametrize(
@@ -195,9 +273,10 @@ def test_only_what_the_grammar_says_is_wanted(file, door, is_valid, is_listed):
     who = admission.Client(file, Line(KEY if is_valid else f"ALICE={KEY}", KEY, True, ()), door)
     files = {"tenant": [], OPERATORS: [], file: [who.line] * is_listed}
     setups = [Setup("start", files, ["tenant"], has_tenants_file=False, has_engine_key=True)]
-    assert is_wanted("gets in", admission.facts_about(who, setups, [{who}], [set()], 0)) == (
-        is_valid and is_listed and who.is_at_own_door()
-    )
+    may_get_in = is_valid and is_listed and who.is_at_own_door()
+    assert list(admission.changes(who, setups, [{who}], [set()])) == [("gets in", 0)] * (not may_get_in)
+    assert SAFER not in admission.facts_about(who, setups, [{who}], [set()], 0)
+    assert (SAFER in admission.facts_about(who, setups, [set()], [{who}], 0)) != may_get_in
     assert is_wanted("locked out", admission.facts_about(who, setups, [set()], [{who}], 0)) == (not is_valid and who.is_at_own_door())
 
 
@@ -239,4 +318,4 @@ def test_command_names_a_role_that_no_longer_starts(tmp_path):
 @pytest.mark.parametrize(("rejected", "kinds"), [(0, []), (1, ["throughput"])])
 def test_two_served_requests_are_no_worse_than_one_quick_one(rejected, kinds):
     old = Results(2, 1, 73, None, 1)
-    assert [kind for kind, _ in losses(Results(2, rejected, 4, None, 1), old)] == kinds
+    assert [each.kind for each in losses(Results(2, rejected, 4, None, 1), old)] == kinds

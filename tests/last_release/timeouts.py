@@ -14,7 +14,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 import mock_engine
-from difference import Case, Difference, Programs, facts_of
+from difference import Case, Difference, Loss, Programs, facts_of
 from live_fleets import tenant_key
 from mock_engine import CUT, MockEngine, Reply, vllm_metrics
 from testbed import Router, Testbed
@@ -185,13 +185,14 @@ def counted(requests: list[Request], outcomes: list[str]) -> Counts:
     return counts
 
 
-def losses(new: Counter[str], old: Counter[str]) -> Iterator[tuple[str, str]]:
-    """The kind and the detail of each result that is clearly worse. A rejection in place of a timeout is no loss."""
+def losses(new: Counter[str], old: Counter[str]) -> Iterator[Loss]:
+    """A rejection in place of a timeout is no loss."""
     margin = max(REQUESTS_MARGIN, SHARE_MARGIN * old[SERVED])
     if old[SERVED] - new[SERVED] >= margin:
-        yield "throughput", f"{new[SERVED]} of {old.total()} requests are served, instead of {old[SERVED]}"
+        kept = new[SERVED] / old[SERVED]
+        yield Loss("throughput", f"{new[SERVED]} of {old.total()} requests are served, instead of {old[SERVED]}", kept)
         if new[REJECTED] - old[REJECTED] >= margin:
-            yield "rejections", f"{new[REJECTED]} of {old.total()} requests are rejected, instead of {old[REJECTED]}"
+            yield Loss("rejections", f"{new[REJECTED]} of {old.total()} requests are rejected, instead of {old[REJECTED]}", kept)
 
 
 def facts_about(sender: Sender, old: Counts) -> frozenset[str]:
@@ -223,8 +224,4 @@ def compare(programs: Programs, case: Case) -> list[Difference]:
         outcomes = play([start(bed, slots, senders) for bed in (new_bed, old_bed)], requests)
     new, old = (counted(requests, each) for each in outcomes)
     (case.folder / "results.txt").write_text("".join(f"{each}: new {dict(new[each])}, old {dict(old[each])}\n" for each in senders))
-    return [
-        Difference(kind, str(sender), detail, facts_about(sender, old))
-        for sender in senders
-        for kind, detail in losses(new[sender], old[sender])
-    ]
+    return [loss.of(str(sender), facts_about(sender, old)) for sender in senders for loss in losses(new[sender], old[sender])]
