@@ -68,6 +68,21 @@ def test_broken_path_is_named_until_it_is_repaired(today: Testbed, recompute: bo
     today.eventually("the finding ends", 0, lambda: not after_request())
 
 
+def test_long_steps_of_a_decode_engine_are_no_slow_path(today: Testbed) -> None:
+    """The first token after a quick transfer waits for steps that take longer than the whole prefill."""
+    prefill = today.engine(timing=TIMING)
+    decode = today.engine(timing={"custom": TIMING["custom"] | {"step_base_s": 0.15}})
+    router = today.cluster([prefill, decode], [{"role": "prefill"}, {"role": "decode"}], learn_speeds=True)
+
+    # Each takes 1.5 s, so a false finding would be old enough.
+    for _ in range(6):
+        response = router.complete({"model": "m", "prompt": [next(NUMBERS), *SHARED[:1_000]], "max_tokens": 10, "stream": True})
+        assert response.status == 200 and b'"error"' not in response.body, response
+    decisions = client.get(f"{router.url}/cairn/decisions").json()["decisions"]
+    assert sum(each["decode"] is not None for each in decisions) >= 3
+    assert not found(router, "path_slow")
+
+
 def test_chat_with_echo_is_not_disaggregated(today: Testbed) -> None:
     prefill, decode = today.engine(model="cairn:embedded"), today.engine(model="cairn:embedded")
     router = today.cluster([prefill, decode], [{"role": "prefill"}, {"role": "decode"}])

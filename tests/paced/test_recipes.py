@@ -46,7 +46,7 @@ ENVIRONMENT = {
     "UCX_NET_DEVICES": "lo",
 }
 # A machine that is short of CPU time causes these.
-OF_SPEED = {"slow", "path_slow", "model_unfit"}
+OF_SPEED = {"slow", "model_unfit"}
 
 
 @dataclasses.dataclass(frozen=True)

@@ -74,6 +74,7 @@ impl Fleet {
         // Prefills that no router has sent, as after hidden failures, make a decode worker's own prefills seem slow.
         let computing = self.by_id(pair.0).map_or(speeds, |state| &state.speeds);
         let again_us = prefill_us(speeds, tokens, prompt_tokens).min(prefill_us(computing, tokens, prompt_tokens));
+        let batch_us = speeds.batch_us(span.sequences, span.context) + speeds.experts_us(span.expert_sequences);
         let transfer = Transfer {
             tokens,
             took_us: span.took.0,
@@ -81,6 +82,7 @@ impl Fleet {
                 true => time_us((ended as u64).saturating_add(open), speeds.prefill_ns_per_token),
                 false => span.took.0,
             },
+            step_us: u64::from(speeds.step_us).saturating_add(batch_us as u64),
             prefill_us: (state.facts.decode_serves_whole).then_some(again_us),
         };
         match (self.has_fixed_speeds, self.paths_mut(pair)) {

@@ -23,8 +23,11 @@ pub(crate) type Pair = (WorkerId, WorkerId);
 const MAX_PATHS: usize = 16_384;
 /// A path without a transfer is forgotten after this time.
 const MEMORY: Micros = Micros::from_ms(600_000);
-/// A transfer is slow if it takes twice the usual time, plus this margin.
+/// A transfer is slow if it takes twice the usual time, plus a margin of at least this time.
 const NOISE_US: u64 = 50_000;
+/// The margin also covers the decode worker's steps before a first token: the current one, one that finds the transfer done,
+/// and one that computes the token.
+const FIRST_TOKEN_STEPS: u64 = 3;
 /// Shorter transfers consist mostly of fixed costs, and say little about the path.
 const LONG_TOKENS: u32 = 1_024;
 /// The cost of a failed transfer, in prefill times. The first prefill is lost, and the second stalls a decode worker's
@@ -68,6 +71,8 @@ pub(crate) struct Transfer {
     pub(crate) took_us: u64,
     /// The part of that time for which the decode worker may have been busy with other requests.
     pub(crate) waited_us: u64,
+    /// The time of one of the decode worker's steps, without prefills.
+    pub(crate) step_us: u64,
     /// The time in which the tokens could be computed again; `None` if the decode worker can't prefill.
     pub(crate) prefill_us: Option<u64>,
 }
@@ -189,7 +194,8 @@ impl Paths {
         let excused_us = self.extra_us(pair, tokens).map_or(0, |_| transfer.waited_us);
         let own_us = took_us.saturating_sub(excused_us);
         let usual_us = self.usual.time_us(tokens);
-        let is_slow = |time_us: u64, usual_us: u64| tokens > 0 && time_us > 2 * usual_us + NOISE_US;
+        let margin_us = transfer.step_us.saturating_mul(FIRST_TOKEN_STEPS).max(NOISE_US);
+        let is_slow = |time_us: u64, usual_us: u64| tokens > 0 && time_us.saturating_sub(margin_us) > 2 * usual_us;
         let is_like_prefill = transfer
             .prefill_us
             .is_some_and(|prefill_us| own_us >= prefill_us / 4 * 3);

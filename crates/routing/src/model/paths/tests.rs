@@ -9,6 +9,8 @@ const QUICK_MS: u64 = 70;
 struct Learner {
     paths: Paths,
     now: Micros,
+    /// The time of the decode workers' steps.
+    step_ms: u64,
 }
 
 fn pair(prefill: u32, decode: u32) -> Pair {
@@ -27,6 +29,7 @@ impl Learner {
             tokens,
             took_us: took_ms * 1_000,
             waited_us: waited_ms * 1_000,
+            step_us: self.step_ms * 1_000,
             prefill_us: Some(200 * u64::from(tokens)),
         };
         self.paths.on_transfer(self.now, pair, transfer);
@@ -115,6 +118,20 @@ fn wait_for_the_decode_worker_is_no_fault_of_the_path() {
     (0..5).for_each(|_| learner.observe(pair(0, 0), TOKENS, 2_000, 1_950));
     assert_eq!(learner.extra_ms(pair(0, 0)), Some(0));
     assert!(learner.paths.usual.time_us(TOKENS) < 80_000);
+}
+
+#[test]
+fn long_steps_are_no_fault_but_hide_no_slow_path() {
+    for (took_ms, is_named) in [(450, false), (1_500, true)] {
+        let mut learner = Learner::warm();
+        learner.step_ms = 150;
+        for _ in 0..4 {
+            learner.observe(pair(0, 0), 1_000, took_ms, 0);
+            learner.pass(2_000);
+        }
+        assert_eq!(!learner.paths.bad_paths(learner.now).is_empty(), is_named);
+        assert_eq!(learner.extra_ms(pair(0, 0)) != Some(0), is_named);
+    }
 }
 
 #[test]
