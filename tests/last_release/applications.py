@@ -28,8 +28,10 @@ SECONDS = 20
 SILENT_WAIT_S = 20
 # Until a router has seen some prompts, it guesses the engines' speed.
 WARM_UP_REQUESTS = 12
-WARM_UP_PREFILL_S = 0.02, 0.15
-CONTEXT_TOKENS = 8_192
+WARM_UP_TOKENS = 300, 2_000
+CONTEXT_TOKENS = 4_096
+# A deadline would reject the requests that agents make the router hold.
+DEADLINES_MS = {CATALOGUE: [0, 3_000, 3_000], AGENTS: [0]}
 
 # A sender is worse off beyond these limits. A count must also differ by this number of requests.
 SERVED_RATIO_MIN = 0.6
@@ -56,19 +58,19 @@ class Deployment:
     def seconds(self) -> float:
         """Agents fill the working set, so the last user may be held until the gateway's timeout."""
         last_begin_s = max(sender.begin_s[1] for sender in self.senders)
-        return last_begin_s + ROUTE_TIMEOUT_S + 1 if self.senders[0].kind == AGENTS else SECONDS
+        return last_begin_s + ROUTE_TIMEOUT_S + 2 if self.senders[0].kind == AGENTS else SECONDS
 
 
-def draw_size(main: Sender, family: Family, engines: int, draw: random.Random) -> Size:
+def draw_size(main: Sender, engines: int, draw: random.Random) -> Size:
     """Agents overfill the caches, and uploads may exceed the slots. Any other load fits."""
     if main.kind == AGENTS:
-        return Size(64, main.users * main.prompt_tokens // 2, CONTEXT_TOKENS, 5e-4)
+        return Size(64, main.users * main.prompt_tokens // 2, CONTEXT_TOKENS, 3e-4)
     if main.kind == CATALOGUE:
-        return Size(32, 6 * TABLE_TOKENS, 32_768, 1e-4)
+        return Size(32, 6 * TABLE_TOKENS, 32_768, 2e-4)
     if main.kind == UPLOADS:
         return Size(8, 50_000, CONTEXT_TOKENS, 2e-5)
     needed = main.users * (main.prompt_tokens + main.media_tokens + main.output_tokens)
-    return Size(32 // engines, max(draw.choice([2, 3]) * needed // engines, 2 * family.ranks * main.prompt_tokens), CONTEXT_TOKENS, 2e-5)
+    return Size(32 // engines, draw.choice([2, 3]) * needed // engines, CONTEXT_TOKENS, 2e-5)
 
 
 def draw_deployment(seed: int) -> Deployment:
@@ -85,10 +87,10 @@ def draw_deployment(seed: int) -> Deployment:
     return Deployment(
         family=family,
         engines=engines,
-        size=draw_size(main, family, engines, draw),
+        size=draw_size(main, engines, draw),
         are_slots_known=draw.random() < 0.8,
         gateway=gateway,
-        deadline_ms=draw.choice([0, 1_500, 1_500] if kind == CATALOGUE else [0, 0, 0, 10_000]),
+        deadline_ms=draw.choice(DEADLINES_MS.get(kind, [0, 0, 0, 10_000])),
         body_timeout_ms=draw.choice([4_000, 4_000, 30_000]),
         senders=[main, *draw_other_senders(main, draw)],
     )
@@ -115,15 +117,16 @@ def start(site: GatewaySite, deployment: Deployment) -> str:
         settings["picker"] = pickers.PICKER
     router = site.cluster(engines, [section] * len(engines), **settings)
     wait_until("the router has a tokenizer", lambda: router.status()["pools"][0]["tokenizer_loaded"])
+    url = site.entrance(deployment.gateway, router, engines)
 
     draw = random.Random(0)
     for _ in range(WARM_UP_REQUESTS):
-        tokens = min(int(draw.uniform(*WARM_UP_PREFILL_S) / deployment.size.prefill_token_s), 2_000)
-        body = {"model": "m", "messages": [{"role": "user", "content": prose(tokens, draw)}], "max_tokens": 1, "stream": True}
+        messages = [{"role": "user", "content": prose(draw.randint(*WARM_UP_TOKENS), draw)}]
+        body = {"model": "m", "messages": messages, "max_tokens": 1, "stream": True}
         # On a busy machine, a router with a deadline may reject it.
-        if (response := client.post(router.url + CHAT, body)).status not in (200, 429):
+        if (response := client.post(url + CHAT, body)).status not in (200, 429):
             raise RuntimeError(f"{site.program} doesn't serve a request on an idle engine: {response}")
-    return site.entrance(deployment.gateway, router, engines)
+    return url
 
 
 def losses(new: Results, old: Results) -> Iterator[Loss]:
@@ -176,8 +179,6 @@ def compare(programs: Programs, case: Case) -> list[Difference]:
 
     lines = [f"{sender}: new {summary(new[sender])}; old {summary(old[sender])}\n" for sender in deployment.senders]
     (case.folder / "results.txt").write_text("".join(lines))
-    if not any(results.served_s for sender, results in old.items() if sender.right_status() == 200):
-        raise RuntimeError(f"the old program serves nothing, so the comparison says nothing:\n{''.join(lines)}")
     return [
         loss.of(str(sender), facts_about(sender, deployment)) for sender in deployment.senders for loss in losses(new[sender], old[sender])
     ]

@@ -11,8 +11,8 @@ from testbed import Engine, Router
 from testkit import tool, wait_until
 
 NO_GATEWAY, PROXY, PICKER = GATEWAYS = "no gateway", "Envoy as a proxy", "Envoy with the picker"
-# Envoy names this limit in each request. It is half as long again as the shortest silent wait that has a keep-alive.
-ROUTE_TIMEOUT_S = 30
+# Envoy names this limit in each request. It is over twice the time after which a held request gets a keep-alive.
+ROUTE_TIMEOUT_S = 45
 
 
 class GatewaySite(Site):

@@ -59,9 +59,9 @@ class Call:
 def draw_main_sender(kind: str, draw: random.Random) -> Sender:
     is_streamed = draw.random() < 0.5
     if kind == UPLOADS:
-        return Sender(kind, users=draw.choice([6, 12, 12]), begin_s=(0, 1), upload_s=draw.choice([8, 16, 16]))
+        return Sender(kind, users=draw.choice([6, 12, 12]), begin_s=(0, 1), upload_s=draw.choice([8, 16, 30]))
     if kind == AGENTS:
-        return Sender(kind, users=30, begin_s=(0, 10), pause_s=3, prompt_tokens=1_500, output_tokens=2, is_streamed=is_streamed)
+        return Sender(kind, users=16, begin_s=(0, 7), pause_s=1.5, prompt_tokens=1_500, output_tokens=2, is_streamed=is_streamed)
 
     prompt_tokens = draw.choice([1_000, 2_000])
     if kind == CHATS:
@@ -90,11 +90,10 @@ def draw_other_senders(main: Sender, draw: random.Random) -> list[Sender]:
     senders = [Sender(QUESTIONS, users=2, begin_s=(2, 3), pause_s=1, prompt_tokens=100, output_tokens=8, is_streamed=is_streamed)]
 
     # Each user of these sends one request.
-    for kind in NEWCOMERS, TOO_LONG:
+    for kind in draw.choice([[NEWCOMERS], [TOO_LONG], [NEWCOMERS, TOO_LONG]]):
         is_streamed = draw.random() < 0.25
         timeout_s = draw.choice([0, 32, 600])
-        if draw.random() < 0.8:
-            senders.append(Sender(kind, 4, begin_s, prompt_tokens=1_600, output_tokens=4, is_streamed=is_streamed, timeout_s=timeout_s))
+        senders.append(Sender(kind, 5, begin_s, prompt_tokens=1_200, output_tokens=4, is_streamed=is_streamed, timeout_s=timeout_s))
     return senders
 
 
@@ -112,7 +111,7 @@ def calls_of(sender: Sender, user: int, details: str) -> Iterator[Call]:
             turns += [prose(sender.output_tokens, draw), prose(16, draw)]
     else:
         # The first user of a catalogue attaches one table.
-        table_turn = draw.randint(4, 7) if sender.kind == CATALOGUE and user == 0 else None
+        table_turn = draw.randint(1, 3) if sender.kind == CATALOGUE and user == 0 else None
         for turn in itertools.count():
             # All prompts of a catalogue have the same item.
             draw_item = random.Random(details) if sender.kind == CATALOGUE else draw
