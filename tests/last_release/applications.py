@@ -4,11 +4,12 @@ The applications send text, media or uploads, with or without streams, and direc
 Their steps are slow, so the input mostly waits. Only counts and large ratios matter, because other work on the machine slows the roles.
 """
 
+import multiprocessing
 import random
 import statistics
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 
@@ -20,7 +21,7 @@ from difference import Case, Difference, Loss, Programs, facts_of
 from families import CHAT, FAMILIES, GENERIC, VLLM, Family, Size, start_engine
 from gateways import GATEWAYS, ROUTE_TIMEOUT_S, GatewaySite
 from senders import AGENTS, CATALOGUE, CHATS, MAIN_KINDS, TABLE_TOKENS, UPLOADS, Sender, draw_main_sender, draw_other_senders
-from testkit import wait_until
+from testkit import tool, wait_until
 from users import Results, Users
 
 SECONDS = 20
@@ -118,15 +119,20 @@ def start(site: GatewaySite, deployment: Deployment) -> str:
     router = site.cluster(engines, [section] * len(engines), **settings)
     wait_until("the router has a tokenizer", lambda: router.status()["pools"][0]["tokenizer_loaded"])
     url = site.entrance(deployment.gateway, router, engines)
-
-    draw = random.Random(0)
-    for _ in range(WARM_UP_REQUESTS):
-        messages = [{"role": "user", "content": prose(draw.randint(*WARM_UP_TOKENS), draw)}]
-        body = {"model": "m", "messages": messages, "max_tokens": 1, "stream": True}
-        # On a busy machine, a router with a deadline may reject it.
-        if (response := client.post(url + CHAT, body)).status not in (200, 429):
-            raise RuntimeError(f"{site.program} doesn't serve a request on an idle engine: {response}")
+    warm_up(url)
     return url
+
+
+def warm_up(url: str) -> None:
+    draw = random.Random(0)
+
+    def is_served() -> bool:
+        messages = [{"role": "user", "content": prose(draw.randint(*WARM_UP_TOKENS), draw)}]
+        return client.post(url + CHAT, {"model": "m", "messages": messages, "max_tokens": 1, "stream": True}).status == 200
+
+    # On a busy machine, an engine can fail its health checks for a moment.
+    for _ in range(WARM_UP_REQUESTS):
+        wait_until("an idle engine serves a request", is_served, pause=1)
 
 
 def losses(new: Results, old: Results) -> Iterator[Loss]:
@@ -165,6 +171,14 @@ def summary(results: Results) -> str:
 
 
 def compare(programs: Programs, case: Case) -> list[Difference]:
+    """Each case gets a process, because the users and fronts of several cases would wait for one interpreter's lock."""
+    # A skip must be raised in this process.
+    tool("envoy")
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(compare_here, programs, case).result()
+
+
+def compare_here(programs: Programs, case: Case) -> list[Difference]:
     deployment = draw_deployment(case.seed)
     (case.folder / "input.txt").write_text(f"{deployment}\n")
 
