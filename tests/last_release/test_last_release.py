@@ -55,8 +55,8 @@ def test_program_is_no_worse_than_itself(names):
 
 
 def harmed(folder, edit):
-    """Today's program, with a `sed` command applied to each role's settings."""
-    return script(folder / "harmed", f'[ "$4" = --config ] && sed -i \'{edit}\' "$5"\nexec {cairn_binary()} "$@"')
+    """Today's program, with a `sed` command applied to each role's settings. Both sides use its engines, so those stay as they are."""
+    return script(folder / "harmed", f'[ "$1" != engine ] && [ "$4" = --config ] && sed -i \'{edit}\' "$5"\nexec {cairn_binary()} "$@"')
 
 
 def found(name, seed, new):
