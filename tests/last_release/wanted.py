@@ -86,4 +86,15 @@ WANTED: tuple[Wanted, ...] = (
         reason="Deleting the last tenant must not open the router to everybody.",
         changelog="A router that has had tenants stays closed",
     ),
+    *(
+        Wanted(
+            against="0.10.0",
+            kind=kind,
+            facts=("lower class", "no TPOT SLO"),
+            ground=Ground.HIGHER_CLASS,
+            reason="A lower class pauses its prefills, so that a higher class's tokens don't each wait for one.",
+            changelog="A lower class can lose half of its prefill throughput",
+        )
+        for kind in ("throughput", "latency")
+    ),
 )
