@@ -4,7 +4,6 @@ import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import pytest
 from recorded_fleets import LAYOUTS, TPOT_MS, TTFT_MS, conversations, share_in_time, start
@@ -14,9 +13,8 @@ from testkit import wait_until
 SECONDS = 600
 SEED = int(os.environ.get("CAIRN_FORECAST_SEED", "1"))
 POINTS_MAX = 5
-# The share of its load that a fleet gets. With all of it, these two have about 72 % in time, and replays whose arrivals differ by
-# milliseconds are up to six points apart. With this share, they are three points apart.
-LOAD_SHARES = {"tiered": 0.87, "unequal": 0.87}
+# These describe the loads, and say nothing of the program. Two fleets are near their tipping point, with about 70 %.
+ATTAINMENT_MIN, ATTAINMENT_MAX = 60, 95
 
 
 @pytest.mark.soak
@@ -30,8 +28,6 @@ def test_past_is_explained_and_one_more_engine_predicted(today):
 
     def load(model):
         layout, _ = fleets[model]
-        rate = layout.conversations_per_s * LOAD_SHARES.get(model.removesuffix("_more"), 1)
-        layout = replace(layout, conversations_per_s=rate)
         return 100 * share_in_time(routers[model], conversations(layout, model, SECONDS, SEED))
 
     with ThreadPoolExecutor(len(fleets)) as loads:
@@ -50,7 +46,7 @@ def test_past_is_explained_and_one_more_engine_predicted(today):
         checked = [100 * past[side][figure] for figure in ("in_time", "cached") for side in ("live", "replayed")]
         print(f"| {name} | {past['live']['requests']} |", *(f"{each:.1f} |" for each in [*checked, live[name + "_more"], forecast]))
         marks = {
-            "70 to 95 % in time": 70 <= live[name] <= 95,
+            "the fleet is short of engines, and hasn't collapsed": ATTAINMENT_MIN <= live[name] <= ATTAINMENT_MAX,
             "routers see what clients see": abs(checked[0] - live[name]) <= 2,
             "check": past["passed"],
             "forecast": abs(forecast - live[name + "_more"]) <= POINTS_MAX,
