@@ -108,7 +108,7 @@ def start(site: GatewaySite, deployment: Deployment) -> str:
     settings: dict[str, object] = {
         "tokenizer": str(TOKENIZER),
         "learn_speeds": True,
-        "check_interval_ms": 2_000,
+        "health_check_interval_ms": 2_000,
         "io_threads": 1,
         "drain_grace_ms": 0,
         "body_timeout_ms": deployment.body_timeout_ms,
