@@ -24,13 +24,9 @@
 //!    `Terms` of the pair. By default, a pair has the prefill worker's value. Don't add the term to `decode_us`, which
 //!    counts as TTFT.
 //! 4. Show the term to operators in [`decision_record::CandidateTerms`].
-//! 5. Keep stored records valid. Each new field, including the field of step 4, needs
-//!    `#[serde(default, skip_serializing_if = ...)]`. The default must cost nothing. Raise
-//!    [`decision_record::RECORD_VERSION`]. Let `DecisionRecord::with_rules` write that version only if the term
-//!    isn't 0.
-//! 6. In `tests/it/record_format.rs`, add a golden file for that version; the existing files must not change. List the
-//!    version in `docs/formats.md`.
-//! 7. Add a test of a user's situation that fails without the term, as in `crates/sim/tests/it/single_rules.rs`, and a row to
+//! 5. Raise [`decision_record::RECORD_VERSION`], unless it has risen since the last release. Then renew the golden file with
+//!    `CAIRN_BLESS=1 cargo xtask test routing record_format`.
+//! 6. Add a test of a user's situation that fails without the term, as in `crates/sim/tests/it/single_rules.rs`, and a row to
 //!    `docs/formulas.md`.
 
 pub(crate) mod cached;

@@ -291,8 +291,13 @@ fn replay_verify_reports_a_changed_decision() {
     std::fs::write(&file, lines(&records)).unwrap();
     let error = run_error(&verify);
     assert_contains!(error, "1 of 40", "decision 32");
-    std::fs::write(&file, "{\"record\":{\"version\":3}}\n").unwrap();
-    assert_contains!(run_error(&verify), "decision 1");
+    std::fs::write(&file, "{\"record\":{\"version\":17}}\n").unwrap();
+    assert_contains!(
+        run_error(&verify),
+        "decision 1",
+        "version 17",
+        "the release that wrote it"
+    );
 }
 
 #[test]

@@ -57,6 +57,10 @@ fn check(file: &Path, text: impl BufRead, number: &mut usize, wrong: &mut Vec<St
                      lists complete ones"
                 );
             }
+            if let Some(version) = record["version"].as_u64() {
+                DecisionRecord::check_version(version)
+                    .with_context(|| format!("decision {number} can't be verified"))?;
+            }
             let record: DecisionRecord = serde_json::from_value(record)
                 .with_context(|| format!("decision {number} of {} is not a decision record", file.display()))?;
             if let Err(error) = record.verify() {

@@ -12,9 +12,6 @@ use crate::model::loads::{self, ExpectedLoad, Tier};
 use crate::model::speeds::{STEP_TOKENS, is_zero, time_us};
 use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 
-/// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
-const RECORDED_SEQUENCE_US: u64 = 200;
-
 /// Load penalty on an idle fleet, in percent of the prefill time. The penalty is small, but an unneeded copy of a
 /// prefix still takes cache memory from other requests.
 pub const LOAD_PENALTY_BASE_PERCENT: u64 = 10;
@@ -49,7 +46,7 @@ const PENALIZED_LOAD_NS_MIN: u32 = 16_000;
 
 /// Inputs of the cost model for one worker and one request.
 ///
-/// JSON names that differ from the field names come from released records.
+/// JSON names that differ from the field names are those that `cairn explain` and scripts read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inputs {
     /// Length of the prompt in tokens.
@@ -75,10 +72,8 @@ pub struct Inputs {
     /// Outstanding prefill work, in tokens at zero context.
     pub queued_work: u64,
     /// The prompt tokens of that work.
-    #[serde(default)]
     pub queued_tokens: u64,
     /// The part of `queued_tokens` that is computed already.
-    #[serde(default)]
     pub done_tokens: u32,
     /// Time already spent on the prefill at the head of the queue.
     pub head_done_us: u64,
@@ -91,10 +86,8 @@ pub struct Inputs {
     /// KV cache usage reported by the engine, in 1/1024 of capacity; 0 if unknown.
     pub kv_usage: u32,
     /// KV tokens that a running request frees at the end; 0 if unknown.
-    #[serde(default)]
     pub freed_tokens: u64,
     /// KV tokens that waiting requests of clients that bypass the routers need, in addition to `queued_tokens`.
-    #[serde(default)]
     pub unexplained_tokens: u64,
     /// Whether the worker's load report is stale while another candidate's is fresh.
     pub stale: bool,
@@ -105,41 +98,33 @@ pub struct Inputs {
     /// Penalty for delaying later requests, in percent of the prefill time.
     #[serde(rename = "price_percent")]
     pub load_penalty_percent: u32,
-    /// The same for the time of a fetch from a tier; 0 if there is nothing to fetch, and before version 16.
+    /// The same for the time of a fetch from a tier; 0 if there is nothing to fetch.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fetch_penalty_percent: u32,
     /// Discount for copying a hot prefix to this worker (see `replication.rs`).
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
     /// Cost of the slot that the request's adapter needs (see `adapter_slots.rs`).
-    #[serde(default)]
     pub adapter_slot_us: u64,
     /// Time by which the response takes longer because the worker is slow (see `response_cost.rs`).
-    #[serde(default)]
     pub slowdown_us: u64,
     /// Time of a scheduler step with the running requests.
-    #[serde(default)]
     pub step_us: u32,
     /// Estimated TPOT of this request.
-    #[serde(default)]
     pub token_us: u32,
     /// Cost of slower steps, for this response and the others in the batch (see `response_cost.rs`).
-    #[serde(default)]
     pub batch_us: u64,
     /// The part of the load penalty for stalling the batch, in percent of the prefill time.
-    #[serde(default)]
     pub pause_percent: u32,
     /// Cost of each token that the request adds to the KV cache, until the response ends (see `response_cost.rs`).
-    #[serde(default)]
     pub memory_ns_per_token: u32,
     /// Whether tokens from another worker have the load penalty of computed tokens, since a copy causes the same
-    /// evictions. False before version 8.
-    #[serde(default)]
+    /// evictions.
     pub copies_cost: bool,
     /// The SLOs that the request would put at risk.
     #[serde(default, skip_serializing_if = "Risk::is_none")]
     pub risk: Risk,
-    /// The load of the worker's DP group; `None` outside a group, and before version 10.
+    /// The load of the worker's DP group; `None` outside a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<GroupInputs>,
     /// The worker's speeds.
@@ -163,7 +148,7 @@ pub struct GroupInputs {
     pub since_chosen: u32,
     /// Penalty for the time by which the group's prefills end later, in percent of that time.
     pub load_penalty_percent: u32,
-    /// The time of a step of the group, for whose end fetched blocks wait; 0 if there is nothing to fetch, and before version 17.
+    /// The time of a step of the group, for whose end fetched blocks wait; 0 if there is nothing to fetch.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fetch_step_us: u32,
 }
@@ -244,19 +229,14 @@ pub struct Terms {
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
     /// Time by which the response takes longer because the worker is slow.
-    #[serde(default)]
     pub slowdown_us: u64,
     /// Cost of slower steps, for this response and the others in the batch.
-    #[serde(default)]
     pub batch_us: u64,
     /// Cost of the KV memory that the request takes until the response ends.
-    #[serde(default)]
     pub memory_us: u64,
     /// Cost of the SLO misses that the request is expected to cause.
-    #[serde(default)]
     pub risk_us: u64,
     /// Estimated TPOT, which isn't a part of the cost.
-    #[serde(default)]
     pub token_us: u32,
 }
 
@@ -464,15 +444,6 @@ impl Inputs {
         })
     }
 
-    /// Outstanding prefill tokens. Records before version 7 have only the work.
-    pub(crate) fn backlog_tokens(&self) -> u64 {
-        if self.step_us == 0 {
-            self.queued_work
-        } else {
-            self.queued_tokens
-        }
-    }
-
     /// Leading tokens cached in any tier.
     pub(crate) fn cached_tokens(&self) -> u32 {
         self.gpu_tokens
@@ -502,14 +473,9 @@ impl Inputs {
     /// The queue time due to running requests. A prompt waits for the current step to end, and the batch lengthens the
     /// prompt's first step.
     pub(crate) fn step_wait_us(&self) -> u64 {
-        let running = self.running();
-        match u64::from(self.step_us) {
-            0 => u64::from(running) * RECORDED_SEQUENCE_US,
-            step_us => {
-                let under_way_us = if running > 0 { step_us / 2 } else { 0 };
-                under_way_us + step_us.saturating_sub(self.speeds.step_us.into())
-            }
-        }
+        let step_us = u64::from(self.step_us);
+        let under_way_us = if self.running() > 0 { step_us / 2 } else { 0 };
+        under_way_us + step_us.saturating_sub(self.speeds.step_us.into())
     }
 
     /// Number of decoding requests on the worker, or in the worker's DP group.
@@ -527,7 +493,7 @@ impl Inputs {
     pub(crate) fn prefills_ahead_us(&self) -> u64 {
         let speeds = &self.speeds;
         // Prompts that wait for the same prefix share steps.
-        let further_us = match self.step_us > 0 && self.speculative_tokens > 0 {
+        let further_us = match self.speculative_tokens > 0 {
             true => speeds.prefill_start_us.min(speeds.step_us / 2),
             false => speeds.prefill_start_us,
         };
@@ -548,7 +514,7 @@ impl Inputs {
         }
         let used = u128::from(self.capacity_tokens) * u128::from(self.kv_usage.min(1024)) / 1024;
         let used = (used as u64).max(self.context_tokens);
-        let queued = sum([self.backlog_tokens(), self.unexplained_tokens]);
+        let queued = sum([self.queued_tokens, self.unexplained_tokens]);
         let need = sum([used, queued, new_tokens.into(), self.expected_output.into()]);
         let missing = need.saturating_sub(self.capacity_tokens).min(self.capacity_tokens);
         let freed = missing.checked_next_multiple_of(self.freed_tokens.max(1));
@@ -560,10 +526,7 @@ impl Inputs {
     /// steps.
     #[must_use]
     pub fn decode_us(&self) -> u64 {
-        let steps = match self.step_us {
-            0 => u64::from(self.in_flight) * RECORDED_SEQUENCE_US,
-            step_us => step_us.saturating_sub(self.speeds.step_us).into(),
-        };
+        let steps = self.step_us.saturating_sub(self.speeds.step_us).into();
         let slots = self.slot_wait_us();
         let memory = self.memory_wait_us(self.prompt_tokens.saturating_sub(self.gpu_tokens));
         sum([steps, slots, memory, self.adapter_slot_us, self.slowdown_us])

@@ -69,7 +69,7 @@ pub struct SlowPair {
 
 /// A decision with all inputs. A record contains no text, token ids, keys or salts.
 ///
-/// JSON names that differ from the field names come from released records.
+/// JSON names that differ from the field names are those that `cairn explain` and scripts read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DecisionRecord {
@@ -95,12 +95,12 @@ pub struct DecisionRecord {
     pub priority: i32,
     /// Whether the request could be split into prefill and decode.
     pub may_split: bool,
-    /// The seconds of decode stalls that count as one second of TTFT, if `kv` could split the request. Before version 14, the version says so.
+    /// The seconds of decode stalls that count as one second of TTFT, if `kv` could split the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalls_per_ttft: Option<NonZeroU64>,
     /// The pairs that the decision has compared, and couldn't use for a split.
     pub avoided: Vec<AvoidedPair>,
-    /// The slow pairs that the decision has compared; empty before version 11.
+    /// The slow pairs that the decision has compared.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow: Vec<SlowPair>,
     /// The rated workers, sorted by id: all of the pool, or the shortlist of a large one.
@@ -115,10 +115,8 @@ pub struct DecisionRecord {
     pub reason: Reason,
 }
 
-/// The newest version that this release reads and writes.
-pub const RECORD_VERSION: u32 = 17;
-/// Oldest version that this release reads.
-const RECORD_VERSION_MIN: u32 = 4;
+/// The version that this release writes and verifies. It rises once in each release that changes a field or a rule.
+pub const RECORD_VERSION: u32 = 18;
 
 /// The avoided and the slow pairs that a selection has looked up. A pool may have a million pairs, but a selection
 /// combines only a few prefill workers with the decode workers.
@@ -143,45 +141,24 @@ impl ComparedPairs {
 }
 
 impl DecisionRecord {
-    /// The rules that the record's version stands for. Only verification reads them here.
-    fn rules(&self) -> Rules {
-        let is_kv = matches!(self.policy, PolicyConfig::Kv(_));
-        let split = match (self.version, self.stalls_per_ttft) {
-            (..=4, _) => PairRule::Cheapest,
-            (12.., _) if !is_kv => PairRule::ByPolicy,
-            (14.., Some(weight)) => PairRule::BothQueues {
-                stalls_per_ttft: weight.get(),
-            },
-            (13.., _) => PairRule::HEAVY_STALLS,
-            _ => PairRule::LIGHT_STALLS,
-        };
-        Rules {
-            split: self.may_split.then_some(split),
-            turn: (self.version <= 12).then_some(self.ordinal),
+    /// Fails for a record of another release. Such a record may have other fields, so call this before parsing them.
+    pub fn check_version(version: u64) -> Result<(), VerifyError> {
+        if version != u64::from(RECORD_VERSION) {
+            return Err(VerifyError::Version(version));
         }
+        Ok(())
     }
 
-    /// Notes the `rules` of the decision, in the oldest version that can hold the record. Earlier releases can then verify most records.
-    pub(crate) fn with_rules(mut self, rules: Rules) -> Self {
-        let is_not_lent = |c: &Candidate| c.ineligible_reason == Some(crate::IneligibleReason::NotLent);
-        let prices_loads = |c: &Candidate| c.inputs.fetch_penalty_percent > 0 || c.inputs.speeds.is_cpu_measured;
-        let waits_for_steps = |c: &Candidate| c.inputs.group.is_some_and(|group| group.fetch_step_us > 0);
-        self.version = match rules.split {
-            _ if self.candidates.iter().any(waits_for_steps) => 17,
-            _ if self.candidates.iter().any(prices_loads) => 16,
-            _ if self.candidates.iter().any(is_not_lent) => 15,
-            _ if self.candidates.iter().any(|c| c.inputs.speeds.is_shared_measured) => 14,
-            Some(PairRule::NEEDLESS_STALLS) => 14,
-            _ if matches!(self.policy, PolicyConfig::RoundRobin(_)) => 13,
-            Some(PairRule::HEAVY_STALLS) => 13,
-            Some(PairRule::ByPolicy) => 12,
-            _ if !self.slow.is_empty() => 11,
-            _ => 10,
-        };
-        if let (14.., Some(PairRule::BothQueues { stalls_per_ttft })) = (self.version, rules.split) {
-            self.stalls_per_ttft = NonZeroU64::new(stalls_per_ttft);
+    fn rules(&self) -> Rules {
+        let pair = self
+            .stalls_per_ttft
+            .map_or(PairRule::ByPolicy, |weight| PairRule::BothQueues {
+                stalls_per_ttft: weight.get(),
+            });
+        Rules {
+            split: self.may_split.then_some(pair),
+            turn: None,
         }
-        self
     }
 }
 
@@ -190,9 +167,10 @@ impl DecisionRecord {
 pub enum VerifyError {
     /// Another release wrote the record.
     #[error(
-        "record has version {0}, but this release reads versions {RECORD_VERSION_MIN} to {RECORD_VERSION}; use the release that wrote it"
+        "the record has version {0}, but this release verifies only version {RECORD_VERSION}; use the release that wrote it. \
+         --trace reads all versions"
     )]
-    Version(u32),
+    Version(u64),
     /// The policy's options aren't valid.
     #[error("the recorded policy isn't valid")]
     Policy(#[source] PolicyError),
@@ -251,9 +229,7 @@ impl DecisionRecord {
 
     /// Repeats the decision from the recorded inputs, and compares costs, workers, runner-up and reason.
     pub fn verify(&self) -> Result<(), VerifyError> {
-        if !(RECORD_VERSION_MIN..=RECORD_VERSION).contains(&self.version) {
-            return Err(VerifyError::Version(self.version));
-        }
+        Self::check_version(self.version.into())?;
         if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {
             return Err(VerifyError::Unsorted);
         }

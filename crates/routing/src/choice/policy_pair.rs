@@ -6,7 +6,7 @@ use cairn_index::WorkerId;
 
 use super::policy::{Candidate, Leg, Reason};
 use super::ranking::Pick;
-use super::selection::{PAIR_WIDTH, PairRule, Selection, best_pair};
+use super::selection::{PAIR_WIDTH, Selection, best_pair};
 
 /// Whether the candidates have both a prefill and a decode worker.
 pub(crate) fn has_both_roles(candidates: &[Candidate]) -> bool {
@@ -39,7 +39,6 @@ pub(super) fn policy_pair(
             // The cost model only predicts the times of the chosen pair.
             let pair = best_pair(
                 &[prefill, decoders[at]],
-                PairRule::ByPolicy,
                 &|_, _| Some(extra_us[at]),
                 &|_| 0,
                 &mut |only| pick_for(Leg::Prefill, only),

@@ -143,14 +143,11 @@ pub struct Risk {
     pub own: u32,
     /// Time left until the TTFT SLO; 0 if there is no such SLO, or after a miss.
     pub left_us: u32,
-    /// Penalty for stalling responses that are late anyway. This field and the following fields are 0 before version 9.
-    #[serde(default)]
+    /// Penalty for stalling responses that are late anyway.
     pub late_paused: u32,
     /// Penalty for slowing the steps of responses that are late anyway, including the request's own response.
-    #[serde(default)]
     pub late_slowed: u32,
     /// Time left until the deadline; 0 without a deadline.
-    #[serde(default)]
     pub deadline_us: u64,
 }
 

@@ -1,5 +1,7 @@
 //! Selects the worker for a request, or a prefill and a decode worker if splitting the request costs less.
 
+use std::num::NonZeroU64;
+
 use cairn_index::WorkerId;
 
 use crate::choice::cost::sum;
@@ -90,13 +92,21 @@ pub(crate) struct Rules {
     pub(crate) turn: Option<u64>,
 }
 
+impl Rules {
+    /// The weight of decode stalls; `None` if the policy chooses the pair, or if the request can't be split.
+    pub(crate) fn stalls_per_ttft(self) -> Option<NonZeroU64> {
+        match self.split? {
+            PairRule::BothQueues { stalls_per_ttft } => NonZeroU64::new(stalls_per_ttft),
+            PairRule::ByPolicy => None,
+        }
+    }
+}
+
 /// How a pair of a prefill and a decode worker is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PairRule {
-    /// The cheapest pair, as recorded in version 4.
-    Cheapest,
-    /// The decode worker's own prefills count too, and pairs whose costs differ by less than the policy's tolerance are
-    /// equal.
+    /// The cheapest pair, with the decode worker's own prefills. Pairs whose costs differ by less than the policy's
+    /// tolerance are equal.
     BothQueues { stalls_per_ttft: u64 },
     /// The policy chooses each of the two workers (see `policy_pair.rs`).
     ByPolicy,
@@ -173,18 +183,15 @@ pub(crate) fn choose(
         let (picked, reason) = pick_among(set);
         (Selection::whole(set, picked, reason), &set[picked.chosen])
     });
-    if let Some(rule) = split.filter(|rule| *rule != PairRule::ByPolicy) {
-        let tolerance = |cost| match rule {
-            PairRule::Cheapest => 0,
-            PairRule::BothQueues { .. } | PairRule::ByPolicy => policy.tolerance(cost),
-        };
-        let split = best_pair(candidates, rule, &path, &tolerance, &mut pick_among);
+    if let Some(PairRule::BothQueues { stalls_per_ttft }) = split {
+        let split = best_pair(candidates, &path, &|cost| policy.tolerance(cost), &mut pick_among);
         match (split, &aggregated) {
             (Some(split), None) => return Ok(split),
             (Some(split), Some((_, c))) => {
                 // In the comparison with disaggregation, decode stalls have a separate weight.
                 let own_cost = c.terms.cost().0.saturating_sub(c.inputs.pause_penalty_us(&c.terms));
-                let whole_cost = sum([own_cost, decode_delay_us(c, rule)]);
+                let stalls_us = c.inputs.decode_delay_us(c.terms.prefill_us);
+                let whole_cost = sum([own_cost, stalls_us / stalls_per_ttft]);
                 if split.terms.cost().0 < whole_cost {
                     return Ok(split);
                 }
@@ -216,26 +223,10 @@ pub(crate) fn spare_stalls(
     (!is_whole(&other) && other.terms.ttft().0 / 3 <= usual.terms.ttft().0 / 2).then_some(other)
 }
 
-/// The cost of stalling a worker's running responses with this prefill.
-fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
-    let delay_us = c.inputs.decode_delay_us(c.terms.prefill_us);
-    match rule {
-        // Decode workers usually stream responses: assumes that this prefill will delay some, even if none is running.
-        PairRule::Cheapest => {
-            let decode_only = c.decode_leg && !c.prefill_leg;
-            let expected_us = if decode_only { c.terms.load_penalty_us / 4 } else { 0 };
-            (delay_us / 4).max(expected_us)
-        }
-        PairRule::BothQueues { stalls_per_ttft } => delay_us / stalls_per_ttft,
-        PairRule::ByPolicy => 0,
-    }
-}
-
 /// The cheapest pair of one of the best prefill workers and any decode worker, without avoided pairs. If the costs of
 /// two pairs differ by less than `tolerance`, the policy's order of the prefill workers decides.
 pub(super) fn best_pair(
     candidates: &[Candidate],
-    rule: PairRule,
     path: &impl Fn(WorkerId, &Candidate) -> Option<u64>,
     tolerance: &impl Fn(Score) -> Score,
     pick_among: &mut impl FnMut(&[Candidate]) -> (Pick, Reason),
@@ -253,12 +244,7 @@ pub(super) fn best_pair(
         let runner_up = picked.runner_up.map(|at| prefill[at].worker);
         let prefilled_us = p.terms.ttft().0;
         let added_us = |d: &Candidate| {
-            let busy_us = match rule {
-                PairRule::Cheapest => 0,
-                PairRule::BothQueues { .. } | PairRule::ByPolicy => {
-                    d.inputs.prefills_ahead_us().saturating_sub(prefilled_us)
-                }
-            };
+            let busy_us = d.inputs.prefills_ahead_us().saturating_sub(prefilled_us);
             sum([d.inputs.transfer_us(), d.inputs.decode_us(), busy_us])
         };
         let risk_us = |d: &Candidate, added_us: u64| {
@@ -323,9 +309,7 @@ fn choose_last_resort(
         let any = |_: WorkerId, _: &Candidate| Some(0);
         let pair = match rule {
             PairRule::ByPolicy => policy_pair(candidates, &any, pick_for),
-            PairRule::Cheapest | PairRule::BothQueues { .. } => {
-                best_pair(candidates, rule, &any, &|_| 0, &mut |set| pick_for(Leg::Whole, set))
-            }
+            PairRule::BothQueues { .. } => best_pair(candidates, &any, &|_| 0, &mut |set| pick_for(Leg::Whole, set)),
         };
         if let Some(mut selection) = pair {
             selection.reason = Reason::LastResort;

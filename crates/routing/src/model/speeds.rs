@@ -27,15 +27,6 @@ pub const DEFAULT_SPEEDS: Speeds = Speeds {
     service_us: 10_000_000,
 };
 
-fn transfer_start_us() -> u32 {
-    DEFAULT_SPEEDS.transfer_start_us
-}
-
-/// Records before version 7 were all made with this value.
-fn attention_tokens() -> u32 {
-    53_435
-}
-
 pub(crate) fn is_zero(value: &u32) -> bool {
     *value == 0
 }
@@ -48,16 +39,12 @@ pub struct Speeds {
     /// Prefill time per token at zero context. On a decode worker with small steps, the time includes the extra steps.
     pub prefill_ns_per_token: u32,
     /// Context length at which attention costs a prefill token as much as everything else.
-    #[serde(default = "attention_tokens")]
     pub attention_tokens: u32,
     /// Fixed time of a scheduler step.
-    #[serde(default)]
     pub step_us: u32,
     /// Time that each decoding sequence adds to a step.
-    #[serde(default)]
     pub sequence_ns: u32,
     /// Time that each context token of a decoding sequence adds to a step.
-    #[serde(default)]
     pub context_ps: u32,
     /// Time that a prompt token of any rank adds to the step of its group; 0 outside groups. The times above are a rank's own.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -67,7 +54,7 @@ pub struct Speeds {
     pub expert_ns_per_sequence: u32,
     /// Time per token fetched from CPU memory.
     pub cpu_ns_per_token: u32,
-    /// Like `is_shared_measured`, for `cpu_ns_per_token`. False before version 16.
+    /// Like `is_shared_measured`, for `cpu_ns_per_token`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cpu_measured: bool,
     /// Time per token fetched from shared storage.
@@ -76,7 +63,6 @@ pub struct Speeds {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_shared_measured: bool,
     /// Fixed time of a KV transfer from the prefill to the decode worker: one more HTTP request and the connector's handshake.
-    #[serde(default = "transfer_start_us")]
     pub transfer_start_us: u32,
     /// Time per token of a KV transfer between two workers.
     pub transfer_ns_per_token: u32,

@@ -248,7 +248,7 @@ impl Routing {
             key_source: request.key_source,
             priority: request.priority,
             may_split: request.may_split,
-            stalls_per_ttft: None,
+            stalls_per_ttft: rules(policy, request, &decision.rated).stalls_per_ttft(),
             avoided: pairs.avoided.clone(),
             slow: pairs.slow.clone(),
             candidates: candidates.to_vec(),
@@ -257,7 +257,6 @@ impl Routing {
             runner_up: decision.runner_up,
             reason: decision.reason,
         }
-        .with_rules(rules(policy, request, &decision.rated))
     }
 
     /// The plan that `policy`, whose options must be valid, would have chosen from the candidates of a decision.

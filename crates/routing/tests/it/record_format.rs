@@ -1,4 +1,4 @@
-//! Compares the JSON form of decision records with records of earlier builds. The numbers in new records may differ.
+//! Compares the JSON form of decision records with a golden file. The numbers in new records may differ.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -265,6 +265,15 @@ fn records() -> Vec<Value> {
     let mut routing = core(9, &crate::groups::engines(2, true));
     fixtures::keep(crate::groups::respond(&mut routing, 0, 0));
     all.extend([100, 200].map(|at| entry(&mut routing, ms(at), &request(30_000))));
+    all.extend([
+        record_with_slow_pairs(),
+        record_with_policy_pair(),
+        record_with_rotation(),
+        record_with_measured_loads(),
+        record_with_lent_worker(),
+        record_with_fetch(&workers(2)),
+        record_with_fetch(&crate::groups::engines(1, true)),
+    ]);
     all
 }
 
@@ -304,65 +313,13 @@ fn assert_same_form(path: &Path, written: &str) {
     }
 }
 
-/// Version 13 stands for other rules, and has no further field. In these decisions, the older rules choose the same.
-fn as_older(mut entry: Value, version: u32) -> Value {
-    if entry["record"]["version"] == 13 {
-        entry["record"]["version"] = json!(version);
-    }
-    entry
-}
-
 #[test]
 fn records_keep_their_json_form() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let line = |record| format!("{}\n", as_older(record, 10));
-    let written: String = records().into_iter().map(line).collect();
-    assert_same_form(&folder.join("decision_records_v10.jsonl"), &written);
-    let slow = as_older(record_with_slow_pairs(), 11);
-    assert_eq!(slow["record"]["version"], 11, "{slow}");
-    assert_same_form(&folder.join("decision_records_v11.jsonl"), &format!("{slow}\n"));
-    let pair = record_with_policy_pair();
-    assert_eq!(pair["record"]["version"], 12, "{pair}");
-    assert_same_form(&folder.join("decision_records_v12.jsonl"), &format!("{pair}\n"));
-    let turn = record_with_rotation();
-    assert_eq!(turn["record"]["version"], 13, "{turn}");
-    assert_same_form(&folder.join("decision_records_v13.jsonl"), &format!("{turn}\n"));
-    let loads = record_with_measured_loads();
-    assert_eq!(loads["record"]["version"], 14, "{loads}");
-    assert_same_form(&folder.join("decision_records_v14.jsonl"), &format!("{loads}\n"));
-    let lent = record_with_lent_worker();
-    assert_eq!(lent["record"]["version"], 15, "{lent}");
-    assert_same_form(&folder.join("decision_records_v15.jsonl"), &format!("{lent}\n"));
-    let fetch = record_with_fetch(&workers(2));
-    assert_eq!(fetch["record"]["version"], 16, "{fetch}");
-    assert_same_form(&folder.join("decision_records_v16.jsonl"), &format!("{fetch}\n"));
-    let in_group = record_with_fetch(&crate::groups::engines(1, true));
-    assert_eq!(in_group["record"]["version"], 17, "{in_group}");
-    assert_same_form(&folder.join("decision_records_v17.jsonl"), &format!("{in_group}\n"));
-    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n{lent}\n{fetch}\n{in_group}\n");
-    // Written by earlier releases.
-    let read =
-        |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = [
-        "4",
-        "5",
-        "6",
-        "7",
-        "8",
-        "9",
-        "10",
-        "10_avoided",
-        "11",
-        "12",
-        "13",
-        "14",
-        "15",
-        "16",
-        "17",
-    ]
-    .map(read)
-    .concat();
-    for line in written.lines().chain(older.lines()) {
+    let written: String = records().iter().map(|record| format!("{record}\n")).collect();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/decision_records.jsonl");
+    assert_same_form(&golden, &written);
+
+    for line in written.lines() {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();
         assert_eq!(record.verify(), Ok(()), "{line}");
@@ -403,17 +360,7 @@ fn change(value: &mut Value, random: &mut SmallRng) {
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn changed_records_are_verified_without_a_panic() {
     let (mut read, mut differ) = (0, 0);
-    for (number, entry) in records()
-        .into_iter()
-        .chain([
-            record_with_slow_pairs(),
-            record_with_policy_pair(),
-            record_with_measured_loads(),
-            record_with_fetch(&workers(2)),
-            record_with_fetch(&crate::groups::engines(1, true)),
-        ])
-        .enumerate()
-    {
+    for (number, entry) in records().into_iter().enumerate() {
         for seed in 0..500 {
             let mut random = SmallRng::seed_from_u64(seed << 8 | number as u64);
             let mut record = entry["record"].clone();

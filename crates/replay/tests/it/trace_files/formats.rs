@@ -164,6 +164,13 @@ fn decisions_page_is_read_in_order_of_arrival() {
     assert_eq!(trace.summary().repeated, None);
 }
 
+/// The file has one record of version 4 and one of version 17, as routers wrote them.
+#[test]
+fn saved_decisions_of_earlier_releases_are_read() {
+    let trace = open(include_bytes!("../../golden/saved_decisions.jsonl")).unwrap();
+    assert_eq!(rows(&trace), [(0, 2_000, 100), (0, 2_000, 100)]);
+}
+
 #[test]
 fn log_of_a_cairn_router_is_read_in_both_forms() {
     let trace = open(CAIRN_LOG.as_bytes()).unwrap();

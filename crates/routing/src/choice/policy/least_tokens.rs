@@ -16,7 +16,7 @@ impl Policy for LeastTokens {
     fn score(&self, input: &PolicyInput<'_>, scores: &mut [Score]) {
         for (score, candidate) in scores.iter_mut().zip(input.candidates) {
             *score = sum([
-                candidate.inputs.backlog_tokens(),
+                candidate.inputs.queued_tokens,
                 candidate.inputs.context_tokens / CONTEXT_FRACTION,
             ]);
         }

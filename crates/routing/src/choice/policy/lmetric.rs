@@ -16,12 +16,12 @@ impl Policy for Lmetric {
     fn score(&self, input: &PolicyInput<'_>, scores: &mut [Score]) {
         for (score, candidate) in scores.iter_mut().zip(input.candidates) {
             let inputs = &candidate.inputs;
-            let left = inputs.backlog_tokens().saturating_sub(inputs.done_tokens.into());
+            let left = inputs.queued_tokens.saturating_sub(inputs.done_tokens.into());
             let tokens = sum([left, candidate.terms.new_tokens.into()]);
             *score = match input.leg {
                 Leg::Prefill if candidate.prefill_leg => tokens,
                 Leg::Whole | Leg::Prefill => tokens.saturating_mul(u64::from(inputs.in_flight) + 1),
-                Leg::Decode => sum([inputs.backlog_tokens(), inputs.context_tokens]),
+                Leg::Decode => sum([inputs.queued_tokens, inputs.context_tokens]),
             };
         }
     }

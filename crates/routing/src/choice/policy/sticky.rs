@@ -53,7 +53,7 @@ impl Policy for Sticky {
                 Leg::Whole | Leg::Prefill => 0,
                 Leg::Decode => candidate.inputs.context_tokens,
             };
-            *score = sum([candidate.inputs.backlog_tokens(), context_tokens, penalty]);
+            *score = sum([candidate.inputs.queued_tokens, context_tokens, penalty]);
         }
     }
 
