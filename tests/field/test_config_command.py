@@ -101,8 +101,7 @@ def test_invalid_arguments_are_explained_and_write_nothing(folder):
         ("127.0.0.1", "can't reach"),
         ("0.0.0.0", "can't reach"),
         ("Localhost", "can't reach"),
-        ("missing.txt", "looks like a file"),
-        ("a # new", "starts a comment"),
+        ("a # new", "neither"),
         ("a --index-hosts ,", "--index-hosts is empty"),
         ("a --engine 8000", "engine[0].url"),
         ("a --cluster=", "`cluster`"),
@@ -114,8 +113,7 @@ def test_invalid_arguments_are_explained_and_write_nothing(folder):
 
 def test_host_may_have_the_name_of_a_file(folder, monkeypatch):
     monkeypatch.chdir(folder.parent)
-    done = attempt(folder, "generate hostfile")
-    assert done.returncode == 0 and "warning: hostfile is taken as a host" in done.stderr
+    config(folder, "generate a")
     (folder.parent / "gpu").write_text("ssh root@gpu\n")
     assert "end its name with a dot" in error(folder, "add-host gpu")
     assert config(folder, "add-host gpu.") == "gpu agent"
@@ -174,16 +172,14 @@ def test_given_engine_key_is_copied(folder, tmp_path):
     assert files(folder)["hosts/a/engine-key"] == "the-key-of-running-engines\n"
 
 
-def test_hosts_may_come_in_the_forms_that_people_have(tmp_path):
+def test_hosts_come_with_commas_or_one_a_line(tmp_path):
     expected, file = "a index+agent+router, b agent+router", tmp_path / "hosts"
-    for n, text in enumerate(["a\r b\r", "a, b,", "a ; b", "\ufeffa\r\nb\r\n"]):
+    for n, text in enumerate(["a,b", "a\r b\r", "a, b,"]):
         assert config(tmp_path / f"typed-{n}", f"generate {text}") == expected
-    for n, content in enumerate(
-        [b"a, b", "a\r\nb\r\n".encode("utf-16"), b"# GPUs\na slots=8\n\nb # new", b'sep=;\rGPU;Host name\r;"a"\rh100;b']
-    ):
+    for n, content in enumerate(["a\r\nb\r\n".encode("utf-16"), b"# GPUs\na\n\nb # new"]):
         file.write_bytes(content)
         assert config(tmp_path / f"read-{n}", f"generate {file}") == expected
-    for text, problem in [("host\n", "no hosts"), ("name,ip\na,b", "exactly one column"), ("a,h100\nb,h200", "one host a line")]:
+    for text, problem in [("# none\n", "no hosts"), ("name,ip\na,b", "one host a line"), ("a\nb slots=8", "in line 2")]:
         file.write_text(text)
         assert problem in error(tmp_path / "rejected", f"generate {file}")
 
