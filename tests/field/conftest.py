@@ -1,42 +1,39 @@
-"""Scenarios of real fleets. One that is about a fault of a release must pass today. In the soak, that release must fail it."""
+"""Scenarios of real fleets."""
 
 import os
 import tempfile
 from pathlib import Path
 
 import pytest
+from fixtures.releases import RELEASES
 from testbed import Testbed
 from testkit import cairn_binary
-
-RELEASES = os.environ.get("CAIRN_RELEASES")
-
-
-def today_and(release):
-    must_fail = [
-        pytest.mark.old_release,
-        pytest.mark.skipif(not RELEASES, reason=f"set CAIRN_RELEASES to a directory with the program cairn-{release}"),
-        pytest.mark.xfail(raises=AssertionError, strict=True, reason=f"release {release} has this fault"),
-    ]
-    return [pytest.param(None, id="today"), pytest.param(f"{RELEASES}/cairn-{release}", id=release, marks=must_fail)]
-
-
-@pytest.fixture(params=today_and("4ebd320"))
-def bed(request, tmp_path):
-    with Testbed(Path(request.param or cairn_binary()), cairn_binary(), tmp_path) as testbed:
-        yield testbed
-
-
-@pytest.fixture(params=today_and("01a935d"))
-def queue_bed(request, tmp_path):
-    """For faults of the queue, which the first release doesn't have."""
-    with Testbed(Path(request.param or cairn_binary()), cairn_binary(), tmp_path) as testbed:
-        yield testbed
 
 
 @pytest.fixture
 def today(tmp_path):
-    """For scenarios that only today's program plays."""
+    """Starts roles of today's program."""
     with Testbed(cairn_binary(), cairn_binary(), tmp_path) as testbed:
+        yield testbed
+
+
+@pytest.fixture
+def bed(today):
+    return today
+
+
+@pytest.fixture
+def queue_bed(today):
+    return today
+
+
+@pytest.fixture
+def released(tmp_path):
+    """Starts roles of the last release, for a mixed cluster."""
+    if not os.environ.get("CAIRN_RELEASES"):
+        pytest.skip(f"set CAIRN_RELEASES to a directory with the program cairn-{RELEASES[-1]}")
+    (tmp_path / "released").mkdir()
+    with Testbed(Path(os.environ["CAIRN_RELEASES"], f"cairn-{RELEASES[-1]}"), cairn_binary(), tmp_path / "released") as testbed:
         yield testbed
 
 

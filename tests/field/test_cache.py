@@ -31,7 +31,7 @@ def test_restart_without_replay_keeps_what_is_cached_since(bed: Testbed) -> None
     engine = bed.engine(events={"endpoint": f"tcp://{port}", "replay_endpoint": ""})
     index = bed.index()
     # The agent reads the engine's start time rarely, so the event socket shows the restart first.
-    bed.agent(index, [{"url": engine.url}], poll={"load_ms": POLL_MS})
+    bed.agent(index, [{"url": engine.url}], poll={"load_interval_ms": POLL_MS})
     router = bed.router_of(index, [engine])
 
     def known_prompt() -> list[int] | None:

@@ -1,16 +1,14 @@
 """Models with window or state layers: what passes between engine, agent, index and router for them."""
 
-from pathlib import Path
 from typing import Any
 
 import client
 import pytest
-from conftest import RELEASES
 from event_socket import EventSocket, stored
 from mock_engine import MockEngine, Reply, sglang
 from predictions import known, predicted_and_cached, tokens
 from testbed import Router, Testbed
-from testkit import cairn_binary, wait_until
+from testkit import wait_until
 
 BLOCK = 256
 UNIT = 32
@@ -125,24 +123,3 @@ def test_worker_is_not_exact_while_its_hits_contradict(today: Testbed, reported:
 def test_size_in_tokens_wins_over_the_smallest_block(today: Testbed) -> None:
     router, _, _ = vllm(today, 'block_size="4",num_gpu_blocks="8000",kv_cache_size_tokens="512000"')
     assert client.get(f"{router.url}/cairn/fleet").json()["workers"][0]["gpu_capacity_tokens"] == 512_000
-
-
-@pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-0282d88")
-@pytest.mark.parametrize("old_role", ["index", "agent"])
-def test_windows_limit_hits_in_a_cluster_with_the_last_release(today: Testbed, tmp_path: Path, old_role: str) -> None:
-    (tmp_path / "old").mkdir()
-    with Testbed(Path(f"{RELEASES}/cairn-0282d88"), cairn_binary(), tmp_path / "old") as old:
-        engine = today.engine(cache={"sliding_window": 128})
-        index = (old if old_role == "index" else today).index()
-        (old if old_role == "agent" else today).agent(index, [{"url": engine.url}])
-        routers = [bed.router_of(index, [engine]) for bed in (today, old)]
-        document, question = tokens(1, 640), tokens(2, 100)
-
-        def expect(prompt: list[int], cached: int) -> None:
-            today.eventually(f"{cached} tokens are predicted", 0, lambda: all(known(router, prompt) == cached for router in routers))
-
-        predicted_and_cached(routers[0], document + question)
-        expect(document + question + [7] * 50, 736)
-        assert predicted_and_cached(routers[1], document + tokens(3, 100)) == (0, 0)
-        expect(document + tokens(4, 100), 640)
-        assert predicted_and_cached(routers[0], document + tokens(4, 100)) == (640, 640)

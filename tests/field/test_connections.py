@@ -55,7 +55,7 @@ def test_clients_are_told_to_wait_if_all_engines_are_overloaded(bed: Testbed) ->
 def test_clients_are_told_to_wait_if_no_engine_is_reachable(bed: Testbed) -> None:
     engines = [bed.engine(), bed.engine()]
     # No health check finds out before the first request does.
-    router = bed.router(engines, check_interval_ms=600_000)
+    router = bed.router(engines, health_check_interval_ms=600_000)
     for engine in engines:
         engine.role.kill()
     response = router.complete(REQUEST)

@@ -125,7 +125,7 @@ def test_several_sequences_are_served_by_one_engine(bed: Testbed) -> None:
 def test_rejected_decode_frees_the_blocks_of_its_prefill(bed: Testbed) -> None:
     prefill, decode = bed.engine(), bed.engine(events={"event_format": "sglang-0.5.23"})
     # A decode engine of SGLang serves no whole requests, so every request is split.
-    paired = {"revision": "a", "revision_only": True} if bed.knows("agent", "revision_only") else {}
+    paired = {"revision": "a", "revision_only": True}
     router = bed.cluster([prefill, decode], [{"role": "prefill", **paired}, {"role": "decode", **paired}])
     # Only the decode engine gets the invalid field.
     response = router.complete({"model": "m", "prompt": tokens(1, 900), "max_tokens": 5, "min_tokens": -1})

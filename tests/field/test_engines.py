@@ -37,7 +37,7 @@ def test_adapter_named_by_sagemaker_answers(bed: Testbed) -> None:
 def test_engine_that_returns_with_another_model_gets_no_old_requests(bed: Testbed) -> None:
     port = Port()
     first, second = bed.engine(listen=str(port)), bed.engine()
-    router = bed.router([first, second], policy="round-robin", check_interval_ms=1_000)
+    router = bed.router([first, second], policy="round-robin", health_check_interval_ms=1_000)
     first.role.kill()
     for _ in range(4):
         router.complete(REQUEST)
@@ -61,9 +61,7 @@ def test_engines_with_an_api_key_serve_clients_that_have_it(bed: Testbed) -> Non
         engine.routes[path] = guarded(engine.routes[path])
     key = bed.folder / "key"
     key.write_text("secret")
-    # The first release has no such setting.
-    settings = {"engine_api_key_file": str(key)} if bed.knows("router", "engine_api_key_file") else {}
-    router = bed.router([engine], wait=False, **settings)
+    router = bed.router([engine], wait=False, engine_api_key_file=str(key))
     headers = {"authorization": "Bearer secret"}
     bed.eventually(
         "a client with the engine's key is served",

@@ -4,14 +4,11 @@ import json
 import random
 import threading
 import time
-from pathlib import Path
 
 import client
 import pytest
-from conftest import RELEASES
 from mock_engine import MockEngine, Reply, answer_after, sglang
-from testbed import Testbed
-from testkit import HANG_SECONDS, cairn_binary, wait_until
+from testkit import HANG_SECONDS, wait_until
 
 BODY = {"model": "m", "prompt": [1, 2, 3], "max_tokens": 4}
 
@@ -224,28 +221,6 @@ def test_drain_of_one_server_waits_for_its_whole_group(today):
     assert "still drains with its group" in said and f"cairn drain {idle.url} --undo" in said
     assert "accepts new requests" in today.run("drain", idle.url, "--undo", "--index", index)
     router.wait_for([busy, idle])
-
-
-@pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-0282d88")
-def test_groups_work_in_a_cluster_with_the_last_release(today, tmp_path):
-    (tmp_path / "old").mkdir()
-    with Testbed(Path(f"{RELEASES}/cairn-0282d88"), cairn_binary(), tmp_path / "old") as old:
-        index = old.index()
-        parts = [Vllm(0), Vllm(1)]
-        split = [sglang(attn_dp_size=2, disaggregation_mode=mode) for mode in ("prefill", "decode")]
-        unaware = sglang(attn_dp_size=2)
-        new = [{"url": part.url, "lockstep": "a"} for part in parts] + [{"url": e.url, "pool": "s"} for e in split]
-        today.agent(index, new, agent={"id": "new", "host": "new"})
-        old.agent(index, [{"url": unaware.url, "pool": "u"}])
-        engines = [*parts, *split, unaware]
-        routers = [bed.router_of(index, engines) for bed in (today, old)]
-        expect(routers[0], engines, [[0, 1], [2, 2], [3, 3], [4, 4]])
-        for router in routers:
-            assert router.complete(BODY).status == 200
-        views = [[(w["worker"], w["role"], w["eligible"]) for w in router.status()["workers"]] for router in routers]
-        assert views[0] == views[1]
-        wait_until("the views are equal", lambda: len({router.status()["view"]["digest"] for router in routers}) == 1)
-        assert len(today.workers(index)) == len(views[0])
 
 
 def test_stages_come_from_the_engine_or_a_setting(today):

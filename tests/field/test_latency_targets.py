@@ -1,15 +1,11 @@
 """Latency targets and the number of engines for them, in a router and in `cairn replay`."""
 
 import json
-import os
-from pathlib import Path
 
-import pytest
 from client import post
 from test_groups import Vllm
 from test_model import SLOW_STEPS, request, series, users
 
-RELEASES = os.environ.get("CAIRN_RELEASES")
 
 
 def test_router_sizes_a_pool_for_its_targets_and_names_one_out_of_reach(today):
@@ -96,19 +92,21 @@ def test_explain_names_the_responses_that_a_prompt_would_put_at_risk(today):
         today.eventually("the prompt would wait for the young responses", 0, would_wait)
 
 
-@pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-01a935d")
-def test_routers_of_two_releases_share_their_load_and_new_ones_their_slack(today):
+def test_routers_of_two_releases_share_load_and_slack(today, released):
     engine, index = today.engine(timing=SLOW_STEPS), today.index()
     today.agent(index, [{"url": engine.url}])
 
-    def router(name, program):
-        today.program = program
-        return today.router_of(index, [engine], name=name, queue={"target_tpot_ms": 100}, drain_grace_ms=0)
+    def router(name, bed):
+        return bed.router_of(index, [engine], name=name, queue={"target_tpot_ms": 100}, drain_grace_ms=0)
 
     def candidate(at):
         return post(f"{at.url}/cairn/explain", request(20_000, 5)).json()["candidates"][0]
 
-    old, new, other = router("old", Path(RELEASES, "cairn-01a935d")), router("new", today.today), router("other", today.today)
+    old, new, other = router("old", released), router("new", today), router("other", today)
+    for sender, receiver in (new, old), (old, new):
+        with users(sender, 4, lambda: request(50, 10)):
+            today.eventually("the other release knows the slack", 0, lambda at=receiver: candidate(at)["others_at_risk"] > 0)
+        today.eventually("the slack is gone", 0, lambda: all(candidate(at)["others_at_risk"] == 0 for at in (old, new)))
     with users(new, 4, lambda: request(50, 10)), users(old, 2, lambda: request(50, 10)):
         today.eventually("both count all requests", 0, lambda: min(candidate(at)["in_flight"] for at in (old, new)) >= 6)
         today.eventually("an idle router knows the slack", 0, lambda: candidate(other)["others_at_risk"] > 0)

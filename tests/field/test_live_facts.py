@@ -11,7 +11,7 @@ from predictions import tokens
 from testkit import ROOT, Port
 
 # Only a request can cause a check within a test.
-NEVER = {"check_interval_ms": 600_000}
+NEVER = {"health_check_interval_ms": 600_000}
 
 
 def load(place, name, path):

@@ -66,6 +66,7 @@ def fake_router(name, others, own_url=None, responder=None):
         "/livez": lambda _: Reply(200, "live\n"),
         "/cairn/routers": lambda _: Reply(200, {"router": name, "url": own_url, "has_index": True, "routers": listed}),
         "/cairn/savings": lambda _: Reply(200, savings),
+        "/cairn/traffic": lambda _: Reply(200, {"router": responder or name, "seconds": 1, "rows": []}),
     }
     return MockEngine(routes=routes)
 
@@ -86,14 +87,6 @@ def test_load_balancer_makes_no_router_count_twice(today, is_reachable, requests
     balancer = fake_router("a", {"b": second.url}, first.url if is_reachable else f"http://{port}", responder="b")
     report = parsed(today, "report", "--router", balancer.url)
     assert (report["accounts"][0]["requests"], report["missing_routers"]) == (requests, missing)
-
-
-def test_report_says_what_an_old_router_cannot_tell(today):
-    status = {"router": "old", "view": {"state": "current"}}
-    savings = {"accounts": [{"pool": "m", "requests": 1}]}
-    old = MockEngine(routes={"/cairn/status": lambda _: Reply(200, status), "/cairn/savings": lambda _: Reply(200, savings)})
-    text = today.run("report", "--router", old.url)
-    assert "Routers that --router doesn't name are missing" in text and "count no output tokens" in text, text
 
 
 def test_causes_of_all_routers_are_added(today):

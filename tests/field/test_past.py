@@ -7,22 +7,21 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from test_record import RELEASES, Recorder, poll, request, router_of
-from testkit import HANG_SECONDS, cairn_binary, wait_until
+from test_record import Recorder, poll, request, router_of
+from testkit import HANG_SECONDS, ROOT, cairn_binary, wait_until
 
 TARGETS = ["--slo-ttft", "1s", "--slo-tpot", "100ms"]
 COSTS = {"step_base_s": 0.02, "prefill_token_s": 1e-4, "prefill_pair_s": 0, "decode_sequence_s": 0, "decode_context_s": 0}
 KIND = {"engines": 2, "role": "both", "ranks": 1, "timing": COSTS, "capacity_tokens": 50_000, "slots": 64}
-needs_release = pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-0282d88")
 
 
-def replay(file, *options, program=None):
-    command = [program or cairn_binary(), "replay", "--trace", file, "--seeds", "1", *options]
+def replay(file, *options):
+    command = [cairn_binary(), "replay", "--trace", file, "--seeds", "1", *options]
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=True).stdout
 
 
-def report(file, *options, program=None):
-    return json.loads(replay(file, "--json", *options, program=program))
+def report(file, *options):
+    return json.loads(replay(file, "--json", *options))
 
 
 def recording(folder, change=lambda at: {}, kinds=(KIND,), **fleet):
@@ -254,17 +253,7 @@ def test_fleet_file_outlives_the_command(today, end):
     assert ("hadn't ended" in str(report(today.folder / "t")["doubts"])) == (end != "hangup")
 
 
-@needs_release
-@pytest.mark.parametrize("old", ["router", "record", "replay"])
-def test_each_part_may_be_of_release_0_4(today, old):
-    programs = {part: f"{RELEASES}/cairn-0282d88" if part == old else cairn_binary() for part in ("router", "record", "replay")}
-    today.program = programs["router"]
-    router = router_of(today, today.engine(), today.engine())
-    today.program = programs["record"]
-    recorder = Recorder(today, [router])
-    for seed in range(30):
-        router.complete(request(seed, stream=True))
-    assert len(recorder.finish()) == 30
-    result = report(recorder.file, program=programs["replay"])
+def test_recording_of_release_0_4_is_replayed():
+    result = report(ROOT / "tests/fixtures/recording-0.4.0/trace")
     assert (result["fleet"]["engines"], result["fleet"]["capacity_tokens"]) == (2, 131_088) and "recorded" in result["fleet"]["hardware"]
-    assert old == "replay" or (result["past"] is None and "wasn't checked" in str(result["doubts"]))
+    assert result["past"] is None and "wasn't checked" in str(result["doubts"])

@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import os
 import random
 import signal
 import subprocess
@@ -12,9 +11,6 @@ import pytest
 from client import post
 from mock_engine import MockEngine, Reply
 from testkit import HANG_SECONDS, cairn_binary, wait_until
-
-RELEASES = os.environ.get("CAIRN_RELEASES")
-needs_release = pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-01a935d")
 
 
 def request(seed, length=160, **more):
@@ -70,9 +66,8 @@ def test_ids_are_shared_by_routers_and_by_nothing_else(today):
     assert "too few responses" in recorder.doubts
 
 
-@needs_release
 @pytest.mark.parametrize("block_size", [16, 512])
-def test_released_replay_reads_every_kind_of_prompt(today, block_size):
+def test_replay_reads_every_kind_of_prompt(today, block_size):
     router = router_of(today, today.engine(), today.engine())
     recorder = Recorder(today, [router, router], "--block-size", str(block_size))
     chat = {"model": "m", "messages": [{"role": "user", "content": "many words " * 600}], "max_tokens": 5, "stream": True}
@@ -85,8 +80,15 @@ def test_released_replay_reads_every_kind_of_prompt(today, block_size):
     assert rows[28]["hash_ids"] == rows[29]["hash_ids"] != []
     assert recorder.fleet["timing"] and recorder.fleet["capacity_tokens"]
     assert (recorder.fleet["engines"], recorder.fleet["routers"]) == (2, 1)
-    for program in (cairn_binary(), f"{RELEASES}/cairn-01a935d"):
-        subprocess.run([program, "replay", "--trace", recorder.file, "--policies", "kv", "--seeds", "1"], check=True)
+    subprocess.run([cairn_binary(), "replay", "--trace", recorder.file, "--policies", "kv", "--seeds", "1"], check=True)
+
+
+def test_router_and_command_may_be_of_the_last_release(today, released):
+    for of_router, of_command in (today, released), (released, today):
+        router = router_of(of_router, today.engine())
+        recorder = Recorder(of_command, [router])
+        assert router.complete(request(1)).status == 200
+        assert [row["recorded"]["outcome"] for row in recorder.finish()] == ["served"]
 
 
 def test_each_choice_is_a_row_of_its_own(today):
@@ -187,13 +189,6 @@ def test_errors_name_their_remedy_and_change_no_file(today):
     assert not file.exists()
     file.write_text("earlier")
     assert "a new file" in error_of(today, router) and file.read_text() == "earlier"
-
-
-@needs_release
-def test_old_router_is_named(today):
-    today.program = f"{RELEASES}/cairn-01a935d"
-    router = router_of(today, today.engine())
-    assert f"{router.url} can't record" in error_of(today, router)
 
 
 def test_readers_are_limited_and_checked(today):

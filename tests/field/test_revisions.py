@@ -1,9 +1,7 @@
 """KV moves only between engines of one revision. `test_transfer_domains.py` has the pairs of domains."""
 
 import json
-import os
 import time
-from pathlib import Path
 from typing import Any
 
 import client
@@ -97,19 +95,16 @@ def test_kv_cache_dtype_of_vllm_is_part_of_its_revision(today: Testbed) -> None:
     assert {worker["revision"] for worker in today.workers(index)} == {"vllm", "vllm, kv fp8"}
 
 
-def test_engine_of_an_older_agent_is_paired_with_any(today: Testbed, tmp_path: Path) -> None:
-    program = Path(os.environ.get("CAIRN_RELEASES", "")) / "cairn-2536027"
-    if not program.exists():
-        pytest.skip("set CAIRN_RELEASES to a directory with the program cairn-2536027")
-    prefill, decode = (sglang(disaggregation_mode=mode, version="1.0.1") for mode in ("prefill", "decode"))
-    index = today.index()
-    today.agent(index, [{"url": decode.url, "events": "off"}])
-    (tmp_path / "old").mkdir()
-    with Testbed(program, today.today, tmp_path / "old") as old:
-        old.agent(index, [{"url": prefill.url, "events": "off"}])
-        router = today.router_of(index, [prefill, decode])
-        assert router.complete(prompt(1)).status == 200
-        assert checks(router) == {"revision_unknown"}
+@pytest.mark.parametrize("version", ["1.0.1", "1.0.2"])
+def test_both_releases_read_a_decode_engines_revision(today: Testbed, released: Testbed, version: str) -> None:
+    prefill = sglang(disaggregation_mode="prefill", version="1.0.1")
+    decode = sglang(disaggregation_mode="decode", version=version)
+    index = released.index()
+    for name, bed, engine in ("old", released, prefill), ("new", today, decode):
+        bed.agent(index, [{"url": engine.url, "events": "off"}], agent={"id": name, "host": name})
+    for bed in today, released:
+        router = bed.router_of(index, [prefill, decode])
+        assert router.complete(prompt(1)).status == (200 if version == "1.0.1" else 503)
 
 
 def test_name_alone_pairs_engines_that_differ(today: Testbed) -> None:

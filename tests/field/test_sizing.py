@@ -302,7 +302,7 @@ def test_long_search_shows_progress_and_can_be_interrupted() -> None:
         progress = search.stderr.readline()
         search.send_signal(signal.SIGINT)
         advice = json.loads(search.communicate(timeout=HANG_SECONDS)[0])
-    assert re.fullmatch(r"simulation \d+ \(.* engines?\): +\d+ %, about \d+ s left \[.*\]\n", progress)
+    assert re.fullmatch(r"simulation \d+ \(.* engines?\): +\d+ %, about \d+ s left\n", progress)
     assert search.returncode and "interrupted" in advice["plan"]["verdict"] and advice["plan"]["settings"] is None
 
 

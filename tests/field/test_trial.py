@@ -3,11 +3,9 @@
 import contextlib
 import itertools
 import json
-import os
 import signal
 import subprocess
 import time
-from pathlib import Path
 
 import client
 import pytest
@@ -18,7 +16,6 @@ from test_hand_over import TIMING
 from test_model import series
 from testkit import HANG_SECONDS, Port, wait_until
 
-RELEASES = os.environ.get("CAIRN_RELEASES")
 SLOS = "--slo-ttft", "50s", "--slo-tpot", "10s"
 ERROR = Reply(400, {"error": {"message": "no", "code": 400}})
 # With this seed, Cairn has the first slice.
@@ -203,17 +200,6 @@ def test_pairs_count_again_after_a_restart_and_a_lost_engine(today):
 def test_trial_ends_once_it_cannot_reach_a_verdict(today):
     report = Trial(today, [today.router(by_name(2))], "random", "--duration", "24s", "--slice", "3s").finish(1)
     assert report["elapsed_ms"] < 24_000 and "a side had no requests" in report["ending"]["cause"]
-
-
-@pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-403a90e")
-def test_router_of_an_earlier_release_is_named(today):
-    engines = by_name(2)
-    index, [router] = cluster(today, engines)
-    today.program = Path(f"{RELEASES}/cairn-403a90e")
-    old = today.router_of(index, engines, name="old")
-    assert f"{old.url} can't take part" in error_of(today, old, "--against", "random", *SLOS)
-    with steady_clients([old.url]):
-        assert "router old can't be reached" in error_of(today, router, "--against", "random", *SLOS)
 
 
 def test_only_operators_start_a_trial_and_only_against_the_configured_address(today):

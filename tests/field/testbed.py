@@ -18,7 +18,7 @@ import client
 from roles import NotStarted, Process, Role, Settings
 from testkit import HANG_SECONDS, Port, Result, wait_until
 
-# What a router knows of an engine is read again this often. Both releases know the setting by this name.
+# What a router knows of an engine is read again this often.
 CHECK_MS = 100
 # The options that keep a command away from the default addresses, where somebody else's processes may listen.
 ADDRESSES = {"doctor": {"--index", "--router"}, "status": {"--index"}}
@@ -114,7 +114,7 @@ class Testbed:
         self._processes.close()
 
     def eventually(self, what: str, seconds: float, check: Callable[[], Result | None], pause: float = 0.05) -> Result:
-        """Asserts that `check` becomes true. `seconds` only shortens the wait for the release that is expected to fail."""
+        """Asserts that `check` becomes true. `seconds` only limits the wait for another program than today's."""
         try:
             return wait_until(what, check, HANG_SECONDS if self.program == self.today else seconds, pause)
         except TimeoutError as error:
@@ -136,10 +136,6 @@ class Testbed:
             [str(self.program), *arguments], capture_output=True, text=True, timeout=HANG_SECONDS, check=False
         )
         return done.stdout
-
-    def knows(self, role: str, setting: str) -> bool:
-        """Whether the program under test has a setting."""
-        return setting in self.run(role, "--print-config")
 
     def _role(self, program: pathlib.Path, role: str, settings: Settings) -> Role:
         self._started += 1
@@ -165,9 +161,7 @@ class Testbed:
 
     def _router(self, settings: Settings, engines: Sequence[Engine]) -> Router:
         # Most engines here take no time, so a router would learn only the machine's noise. A test of learning sets `learn_speeds`.
-        config = {"listen": "127.0.0.1:0", "check_interval_ms": CHECK_MS, "learn_speeds": False, **settings}
-        if self.program != self.today:
-            del config["learn_speeds"]  # Releases up to 0.6.0 reject this key, and always learn.
+        config = {"listen": "127.0.0.1:0", "health_check_interval_ms": CHECK_MS, "learn_speeds": False, **settings}
         text = json.dumps(config)
         if CREDENTIALS.search(text) and "operator_token_file" not in text:
             config["operator_token_file"] = self.operator_token_file
@@ -233,7 +227,7 @@ class Testbed:
     def router_of(self, index: str, engines: Sequence[Engine], **settings: object) -> Router:
         """Starts a router that learns of its engines from an index."""
         router = self._router({"index": [f"http://{index}"], **settings}, engines)
-        if engines and self.program == self.today:
+        if engines:
             # A worker's first report can take a second. Until then, the router prefers the workers that have reported.
             wait_until("the router knows the load of all engines", lambda: router.knows_loads(engines))
         return router

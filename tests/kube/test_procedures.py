@@ -3,12 +3,12 @@
 import subprocess
 
 import pytest
+from fixtures.releases import RELEASES
 from kubernetes import Cluster
 from release import CAIRN, CHART, Release
 from testkit import ROOT, tool, wait_until
 
-# The last release whose Pods read their configuration from ConfigMaps.
-RELEASED = "2536027"
+RELEASED = RELEASES[-1]
 
 
 @pytest.fixture
@@ -25,8 +25,7 @@ def release(request):
 
 @pytest.mark.soak
 def test_upgrade_from_the_released_chart(release, tmp_path):
-    """Its routers survive a first upgrade with a mistake, and its ConfigMaps go once no Pod reads them."""
-    cluster = release.cluster
+    """Its routers survive a first upgrade with a mistake."""
     archive = subprocess.run([tool("git"), "archive", RELEASED, "deploy"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"this copy of the repository lacks the commit {RELEASED}")
@@ -36,14 +35,6 @@ def test_upgrade_from_the_released_chart(release, tmp_path):
     release.survive_mistake()
     release.upgrade("router.config=access_log = true")
     release.await_response("the new chart")
-
-    def have_ended():
-        pods = cluster.items("pods", "app.kubernetes.io/name=cairn")
-        return all("cairn/config" in pod["metadata"]["annotations"] for pod in pods)
-
-    wait_until("the old Pods to end", have_ended, pause=1)
-    release.upgrade()
-    assert not cluster.items("configmaps", "app.kubernetes.io/name=cairn")
     release.helm("rollback", "1")
     release.await_response("the released chart again")
 

@@ -1,8 +1,6 @@
-"""Engines are replaced and removed under load, with the hook of the example, and with that of the release before hand-overs."""
+"""Engines are replaced and removed under load, with the hook of the example, and with one that only waits."""
 
-import os
 import re
-import subprocess
 import textwrap
 import time
 
@@ -12,7 +10,6 @@ from kubernetes import Cluster
 from release import ENGINES, MODEL, Release
 from testkit import ROOT, tool, wait_until
 
-RELEASED = "8de19e6"
 # Engines compute 5,000 tokens a second and cache 64,000. The conversations of 52 users take 80 % of eight such caches.
 TIMING = """custom = { step_base_s = 0.02, prefill_token_s = 2e-4, prefill_pair_s = 2e-9, decode_sequence_s = 6e-6, \
 decode_context_s = 5.2e-8, host_load_base_s = 0.001, host_load_token_s = 6.6e-6, transfer_base_s = 0.003, transfer_token_s = 3.3e-6 }
@@ -22,25 +19,26 @@ decode_context_s = 5.2e-8, host_load_base_s = 0.001, host_load_token_s = 6.6e-6,
 MOVE_SECONDS = 60
 
 
-def engines(deploy):
-    """Eight engines with the hook of the example in `deploy`. A new one starts every ten seconds."""
-    example = (deploy / "helm" / "examples" / "vllm.yaml").read_text()
+def engines(hands_over):
+    """Eight engines, with the hook of the example if they hand their conversations over. A new one starts every ten seconds."""
+    example = (ROOT / "deploy/helm/examples/vllm.yaml").read_text()
     hook = re.search(r"^ {12}preStop:\n(?: {14}.*\n)+", example, re.M)[0].replace("+ 300", f"+ {MOVE_SECONDS}")
     hook = hook.replace("- sh\n", "- /bin/sh\n")
     rollout = "replicas: 8\n  minReadySeconds: 10\n  strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}"
-    text = re.sub(r"^ {12}preStop: .*\n", lambda _: hook, ENGINES, flags=re.M).replace("speed = 0.1", TIMING)
+    text = re.sub(r"^ {12}preStop: .*\n", lambda plain: hook if hands_over else plain[0], ENGINES, flags=re.M)
+    text = text.replace("speed = 0.1", TIMING)
     return text.replace("replicas: 4", rollout).replace("Seconds: 60", f"Seconds: {2 * MOVE_SECONDS}")
 
 
-def play(deploy):
+def play(hands_over):
     """For a rolling update and a scale-in: the later turns, those that missed their cache, and the failures."""
     release, results = Release(), {}
     with Cluster() as release.cluster:
         cluster = release.cluster
         if not cluster.starts:
             pytest.skip("this test leaves its objects behind, so it needs a cluster that it starts")
-        cluster.apply(release.manifest(engines(deploy)))
-        release.helm("install", str(deploy / "helm" / "cairn"), *release.values())
+        cluster.apply(release.manifest(engines(hands_over)))
+        release.helm("install", str(ROOT / "deploy/helm/cairn"), *release.values())
         release.follow("the start", 8)
         release.await_response("the start")
         client = release.connect()
@@ -51,7 +49,7 @@ def play(deploy):
                 cluster.kubectl(*command, "deployment/engine")
                 cluster.kubectl("rollout", "status", "deployment/engine", "--timeout=400s")
                 wait_until("the old Pods to end", lambda n=left: len(cluster.items("pods", "app=vllm")) == n, 300, pause=2)
-                # Both releases are watched for the same time.
+                # Both hooks are watched for the same time.
                 time.sleep(max(10, start + {"update": 130, "scale-in": 75}[name] - time.monotonic()))
                 results[name] = load.since(start)
         assert [event["message"] for event in cluster.items("events") if event["reason"] == "FailedPreStopHook"] == []
@@ -59,17 +57,12 @@ def play(deploy):
 
 
 @pytest.mark.soak
-def test_rolling_update_and_scale_in_keep_requests_and_caches(tmp_path, monkeypatch):
+def test_rolling_update_and_scale_in_keep_requests_and_caches():
     tool("curl")
-    archive = subprocess.run([tool("git"), "archive", RELEASED, "deploy"], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode or "CAIRN_RELEASES" not in os.environ:
-        pytest.skip(f"this test needs the commit {RELEASED}, and its program in CAIRN_RELEASES")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
-    today = play(ROOT / "deploy")
-    print("today:", textwrap.shorten(str(today), 2_000), flush=True)
-    monkeypatch.setenv("CAIRN_BIN", f"{os.environ['CAIRN_RELEASES']}/cairn-{RELEASED}")
-    released = play(tmp_path / "deploy")
-    print(f"{RELEASED}:", textwrap.shorten(str(released), 2_000))
+    today = play(hands_over=True)
+    print("with hand-overs:", textwrap.shorten(str(today), 2_000), flush=True)
+    plain = play(hands_over=False)
+    print("without:", textwrap.shorten(str(plain), 2_000))
     assert [failure for _, _, failures in today.values() for failure in failures] == []
     # After the scale-in, the conversations are larger than the caches, so some miss in any case.
-    assert 3 * sum(missed for _, missed, _ in today.values()) <= sum(missed for _, missed, _ in released.values())
+    assert 3 * sum(missed for _, missed, _ in today.values()) <= sum(missed for _, missed, _ in plain.values())

@@ -29,9 +29,9 @@ def test_every_trace_of_a_test_has_a_checksum():
     assert named == set(traces.CHECKSUMS)
 
 
-def test_every_release_of_a_test_is_built():
-    named = found(r'(?:cairn-|RELEASED = "|(?:ends_with|today_and)\(")([0-9a-f]{7})\b', "tests/*/*.py", "crates/cairn/tests/it/*.rs")
-    assert named and named <= set(releases.RELEASES)
+def test_only_the_last_release_is_run():
+    named = found(r"cairn-([0-9a-f]{7})\b", "tests/*/*.py", "crates/*/tests/it/**/*.rs")
+    assert named == {releases.RELEASES[-1]}
 
 
 def test_block_ids_depend_on_the_whole_prefix():

@@ -120,23 +120,19 @@ def write_chat(path, speed):
 
 @pytest.mark.soak
 @pytest.mark.full
-def test_groups_miss_half_as_often_as_with_release_0282d88(tmp_path):
-    """Needs two idle cores for twelve minutes."""
+def test_groups_meet_their_slos_under_a_high_load(tmp_path):
+    """Needs two idle cores for six minutes."""
     installation("vllm")
-    release = Path(os.environ.get("CAIRN_RELEASES", ""), "cairn-0282d88")
-    if not release.exists():
-        pytest.skip("set CAIRN_RELEASES to a directory with the program cairn-0282d88")
     trace, timing, setting, group = tmp_path / "chat.jsonl", tmp_path / "timing.json", "kv:target=10000:tpot=33", deployment(PROFILE)
     write_chat(trace, speed=0.65)
     timing.write_text(json.dumps(group.timing | {"ranks": 4, "tokens": group.capacity_tokens}))
     command = [
         cairn_binary(), "bench", "live", "--paced", "vllm", "--timing", timing, "--engines", "2", "--block-size", "64", "--trace", trace,
         "--slo-ttft", "10s", "--slo-tpot", "33ms", "--duration", "270s", "--warmup", "30s", "--no-sizing", "--one-by-one", "--json",
-        "--policies", f"{setting},{setting}:program={release}",
+        "--policies", setting,
     ]  # fmt: skip
-    runs = json.loads(subprocess.check_output(command))["measurements"]
-    print(json.dumps(runs))
-    today, released = (1 - run["goodput"]["request_share"] for run in runs)
-    assert [run["errors"] for run in runs] == [0, 0]
-    assert 0.1 <= released <= 0.3, "the load doesn't suit this machine"
-    assert today <= released / 2
+    [run] = json.loads(subprocess.check_output(command))["measurements"]
+    print(json.dumps(run))
+    assert run["errors"] == 0
+    # Routing that ignores the groups misses up to 30 % of the SLOs at this load.
+    assert run["goodput"]["request_share"] >= 0.85

@@ -60,7 +60,7 @@ def trace(path, seed, groups):
 def replayed(path, policies, capacity):
     """The hit rate that `cairn replay` predicts per policy, averaged over seeds."""
     command = [
-        cairn_binary(), "replay", "--trace", path, "--trace-block", BLOCK, "--model", "default", "--engines", 3, "--block-size", BLOCK,
+        cairn_binary(), "replay", "--trace", path, "--trace-block-size", BLOCK, "--model", "default", "--engines", 3, "--block-size", BLOCK,
         "--capacity-tokens", capacity, "--policies", ",".join(policies), "--seeds", SEEDS, "--json"]
     ran = subprocess.run([str(part) for part in command], capture_output=True, text=True, check=True)
     runs = json.loads(ran.stdout)["runs"]

@@ -61,7 +61,6 @@ pub struct Config {
     /// Tokens and TLS. Required if the metrics port or an index node isn't on a loopback address.
     pub security: Security,
     /// Metrics port.
-    #[serde(alias = "ops")]
     pub metrics: MetricsConfig,
     /// Logs and traces.
     pub telemetry: TelemetryConfig,
@@ -80,21 +79,17 @@ pub struct Identity {
     pub advertise: String,
 }
 
-/// The `[poll]` section: intervals in milliseconds. The names without `_interval` are older aliases.
+/// The `[poll]` section: intervals in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Poll {
     /// Interval at which each engine's metrics and health are read.
-    #[serde(alias = "load_ms")]
     pub load_interval_ms: u64,
     /// Interval at which a running engine's models, adapters and event sockets are read again.
-    #[serde(alias = "discovery_ms")]
     pub discovery_interval_ms: u64,
     /// Interval at which the agent compares its block counts and digests with the index.
-    #[serde(alias = "audit_ms")]
     pub audit_interval_ms: u64,
     /// Minimum interval between two checkpoints of a source.
-    #[serde(alias = "checkpoint_ms")]
     pub checkpoint_interval_ms: u64,
 }
 
@@ -496,34 +491,5 @@ mod tests {
             &format!("[[engine]]\nurl = \"http://x:1\"\n{shared}\n[[engine]]\nurl = \"http://y:1\"\n{shared}"),
             "engine[1].events.topic",
         );
-    }
-
-    #[test]
-    fn old_names_give_the_same_configuration() {
-        let old = r#"
-            [poll]
-            load_ms = 101
-            discovery_ms = 202
-            audit_ms = 303
-            checkpoint_ms = 404
-            [ops]
-            listen = "127.0.0.1:9"
-        "#;
-        let new = r#"
-            [poll]
-            load_interval_ms = 101
-            discovery_interval_ms = 202
-            audit_interval_ms = 303
-            checkpoint_interval_ms = 404
-            [metrics]
-            listen = "127.0.0.1:9"
-        "#;
-        let config: Config = toml::from_str(new).unwrap();
-        assert_eq!(toml::from_str::<Config>(old).unwrap(), config);
-        let poll = config.poll;
-        assert_eq!((poll.load_interval_ms, poll.discovery_interval_ms), (101, 202));
-        assert_eq!((poll.audit_interval_ms, poll.checkpoint_interval_ms), (303, 404));
-        assert_eq!(config.metrics.listen, SocketAddr::from(([127, 0, 0, 1], 9)));
-        check_rejected("[poll]\nload_ms = 101\nload_interval_ms = 102", "duplicate field");
     }
 }

@@ -95,7 +95,7 @@ impl IndexNodes {
         loop {
             let node = self.current();
             let mut client = DiscoveryClient::new(node.channel);
-            // The streams detect a failed node. Nodes up to release 0.6.0 lack this call.
+            // The streams detect a failed node.
             if let Ok(Ok(reply)) = timeout(IndexMembers::SYNC_INTERVAL, client.addresses(AddressesRequest {})).await {
                 match self.members.learn(&node.address, &reply.into_inner().addresses).await {
                     Ok(()) => ConfigWarning::withdraw("index"),

@@ -208,12 +208,10 @@ impl PodEngines {
             }
         }
         let replaced = self.stop_unwanted(&wanted).await;
-        let Some(drains) = stop.run_until_cancelled(self.report_engines(&wanted, &replaced)).await else {
+        let reporting = self.report_engines(&wanted, &replaced);
+        if stop.run_until_cancelled(reporting).await.is_none() {
             return;
-        };
-        // An index that can't drain would let routers use a leaving engine like any other.
-        wanted.retain(|url, engine| !engine.is_leaving || drains.unwrap_or_else(|| self.running.contains_key(url)));
-        self.stop_unwanted(&wanted).await;
+        }
         self.start_missing(wanted);
     }
 
@@ -251,11 +249,10 @@ impl PodEngines {
     }
 
     /// Reports to the index which engines this agent serves, so that all others are removed. Sends only when a report
-    /// is due. Returns whether the index drains leaving engines, after a reply.
-    async fn report_engines(&mut self, wanted: &BTreeMap<String, Wanted>, replaced: &BTreeSet<String>) -> Option<bool> {
-        // During an upgrade, the answer changes with the leader.
-        if self.report_until.is_none() && !wanted.values().any(|engine| engine.is_leaving) {
-            return None;
+    /// is due.
+    async fn report_engines(&mut self, wanted: &BTreeMap<String, Wanted>, replaced: &BTreeSet<String>) {
+        if self.report_until.is_none() {
+            return;
         }
         let kept = wanted.keys().filter(|url| !replaced.contains(*url)).cloned();
         let (leaving, mut served): (Vec<String>, Vec<String>) = kept.partition(|url| wanted[url].is_leaving);
@@ -264,7 +261,7 @@ impl PodEngines {
                 // An engine that listens on loopback only is registered at its own URL.
                 Ok(url) => served.extend(BTreeSet::from([url, engine.url.trim_end_matches('/').to_owned()])),
                 // The index may have this engine from an earlier run.
-                Err(_) => return None,
+                Err(_) => return,
             }
         }
         let reply = self
@@ -272,11 +269,10 @@ impl PodEngines {
             .uplink
             .remove_unserved(&self.engine_context.agent, served, leaving)
             .await;
-        match &reply {
-            Ok(_) => self.report_until = self.report_until.filter(|until| Instant::now() < *until),
+        match reply {
+            Ok(()) => self.report_until = self.report_until.filter(|until| Instant::now() < *until),
             Err(error) => tracing::debug!(%error, "the index didn't remove the engines that aren't served; retrying"),
         }
-        reply.ok()
     }
 
     fn start_missing(&mut self, wanted: BTreeMap<String, Wanted>) {

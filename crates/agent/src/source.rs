@@ -8,6 +8,7 @@ mod publishing;
 pub(crate) mod registration;
 mod spec_cache;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -64,6 +65,24 @@ pub struct SourcePlan {
     pub hashes_salts: Option<EngineType>,
     /// Event sockets; `None` if the source has no events.
     pub events: Option<EventSource>,
+}
+
+impl SourcePlan {
+    /// The source's checkpoint, which is only read with the settings that it was written with.
+    fn checkpoint(&self, directory: &Path, max_bytes: u64) -> CheckpointFile {
+        let mut settings = format!(
+            "{} {} {:?} {}",
+            self.pool,
+            self.block_size.tokens(),
+            self.tiers,
+            self.multimodal
+        );
+        if let Some(engine) = self.hashes_salts {
+            // A checkpoint of an agent that took the engine for another family has salted blocks under unsalted keys.
+            settings.extend([" ", engine.as_str()]);
+        }
+        CheckpointFile::new(directory, &self.local_name, &settings, max_bytes)
+    }
 }
 
 /// State of the engine, which the engine's task passes to the source.
@@ -143,23 +162,7 @@ type Progress = (Option<u64>, u64, Option<u64>);
 
 impl SourceTask {
     fn new(plan: SourcePlan, view: watch::Receiver<EngineView>, context: SourceContext) -> Self {
-        let mut settings = format!(
-            "{} {} {:?} {}",
-            plan.pool,
-            plan.block_size.tokens(),
-            plan.tiers,
-            plan.multimodal
-        );
-        if let Some(engine) = plan.hashes_salts {
-            // A checkpoint of an agent that took the engine for another family has salted blocks under unsalted keys.
-            settings.extend([" ", engine.as_str()]);
-        }
-        let checkpoint = CheckpointFile::new(
-            &context.checkpoints,
-            &plan.local_name,
-            &settings,
-            context.limits.max_checkpoint_bytes,
-        );
+        let checkpoint = plan.checkpoint(&context.checkpoints, context.limits.max_checkpoint_bytes);
         let label = SourceLabel {
             source: plan.name.clone(),
         };
@@ -405,5 +408,32 @@ impl SourceTask {
             replay: self.plan.events.as_ref().is_some_and(|events| events.replay.is_some()),
             events: self.plan.events.is_some(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Release 0.9.0 wrote the golden file for a server of TensorRT-LLM, which it took for vLLM.
+    #[test]
+    fn checkpoint_of_another_engine_family_is_discarded() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/checkpoints");
+        let plan = |hashes_salts| SourcePlan {
+            name: String::new(),
+            local_name: "http://127.0.0.1:41873#0".to_owned(),
+            rank: 0,
+            pool: "m".to_owned(),
+            block_size: BlockSize::DEFAULT,
+            tiers: vec![Tier::Gpu, Tier::Cpu, Tier::Shared],
+            capacity_blocks: 0,
+            multimodal: false,
+            hashes_salts,
+            events: None,
+        };
+        let read = |hashes_salts| plan(hashes_salts).checkpoint(&directory, 1 << 20).read();
+
+        assert!(read(None).unwrap().is_some());
+        assert!(read(Some(EngineType::Trtllm)).is_err());
     }
 }

@@ -246,11 +246,11 @@ impl Uplink {
             incarnation: incarnation.0,
             ..v1::RemoveRequest::default()
         };
-        self.send_remove(node, request).await.map(drop)
+        self.send_remove(node, request).await
     }
 
     /// Removes all sources of this agent from the index, except the sources of engines at the URLs in `served` and
-    /// `leaving`. Returns whether the index drains leaving engines. An earlier release removes such engines instead.
+    /// `leaving`.
     ///
     /// # Errors
     /// When the current node fails. The next call goes to another node.
@@ -259,7 +259,7 @@ impl Uplink {
         agent: &str,
         served: Vec<String>,
         leaving: Vec<String>,
-    ) -> Result<bool, CallError> {
+    ) -> Result<(), CallError> {
         let node = self.shared.nodes.current();
         let request = v1::RemoveRequest {
             agent: agent.to_owned(),
@@ -270,12 +270,11 @@ impl Uplink {
         self.send_remove(node, request).await
     }
 
-    async fn send_remove(&self, node: IndexNode, request: v1::RemoveRequest) -> Result<bool, CallError> {
+    async fn send_remove(&self, node: IndexNode, request: v1::RemoveRequest) -> Result<(), CallError> {
         match timeout(CALL_TIMEOUT, node.ingest().remove(request)).await {
-            Ok(Ok(reply)) => Ok(reply.into_inner().drains),
-            // The source is removed already. Index nodes of the first release also return this if no source is named,
-            // and remove engines when the leases expire.
-            Ok(Err(status)) if status.code() == tonic::Code::NotFound => Ok(false),
+            Ok(Ok(_)) => Ok(()),
+            // The source is removed already.
+            Ok(Err(status)) if status.code() == tonic::Code::NotFound => Ok(()),
             Ok(Err(status)) => Err(self.call_failed(node, status)),
             Err(_) => Err(self.call_failed(node, timed_out())),
         }

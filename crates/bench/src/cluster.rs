@@ -42,10 +42,10 @@ pub struct ClusterBenchArgs {
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=3600))]
     seconds: u16,
     /// Blocks that the index holds before the measurements start, over all sources.
-    #[arg(long, alias = "memberships", value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=200_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=200_000_000))]
     preload_blocks: u32,
     /// Stop a Raft follower for this long under load, and measure how long it takes to catch up; 0: skip this.
-    #[arg(long, alias = "away", value_name = "S", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=3600))]
+    #[arg(long, value_name = "S", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=3600))]
     follower_downtime_s: u16,
     /// Finally push the block changes that this request trace causes in 64 engines, each with a cache of 16,384 blocks of 16
     /// tokens.

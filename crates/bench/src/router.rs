@@ -35,19 +35,18 @@ const CHUNK_GAP: Duration = Duration::from_millis(3);
 #[derive(Args, Debug)]
 pub struct RouterBenchArgs {
     /// Also measure other routers (sglang-router, smg, vllm-router) and a plain TCP relay.
-    #[arg(long, alias = "peers")]
+    #[arg(long)]
     compare: bool,
     /// Directory with a Python virtual environment for each other router, such as DIR/smg.
     #[arg(
         long,
-        alias = "peers-dir",
         value_name = "DIR",
         env = "CAIRN_PEERS_DIR",
         default_value = "target/peers-venv"
     )]
     compare_venv: PathBuf,
     /// Routing policy of the other routers, under their own name for it, such as `round_robin`.
-    #[arg(long, alias = "peers-policy", value_name = "NAME", default_value = "cache_aware")]
+    #[arg(long, value_name = "NAME", default_value = "cache_aware")]
     compare_policy: String,
     /// Number of mock engines behind each router.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=4_096))]

@@ -36,7 +36,7 @@ pub fn own() -> anyhow::Result<String> {
 /// Prints the version of this program as the first line of a report.
 pub fn print() -> anyhow::Result<()> {
     let version = own()?;
-    let is_optimised = version.ends_with("release)") || version.ends_with("dist)");
+    let is_optimised = version.ends_with("release)");
     let warning = if is_optimised {
         ""
     } else {

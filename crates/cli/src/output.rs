@@ -53,6 +53,15 @@ fn printable(text: &str) -> Cow<'_, str> {
     text.chars().map(escaped).collect()
 }
 
+/// Quotes a text, if a POSIX shell would change or split it.
+#[must_use]
+pub fn shell_word(text: &str) -> String {
+    // No argument can have a NUL, which is the only cause of an error.
+    shlex::try_quote(&text.replace('\0', ""))
+        .unwrap_or_default()
+        .into_owned()
+}
+
 /// Prints an error and its chain of causes. A cause whose text is already in the line above is left out.
 pub fn error(error: &anyhow::Error) {
     let mut text = format!("error: {error}");

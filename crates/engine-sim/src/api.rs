@@ -136,7 +136,7 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
         "/health" | "/health_generate" if get && engine.config.events.event_format.is_sglang() => {
             Ok(health::generate_one_token(engine).await)
         }
-        "/health" | "/health_generate" | "/livez" | "/live" if get => Ok(ok()),
+        "/health" | "/health_generate" | "/livez" if get => Ok(ok()),
         "/readyz" | "/ready" if get => Ok(health::ready(engine)),
         "/ping" if get || post => Ok(ok()),
         "/version" if get => {
@@ -209,15 +209,7 @@ fn unknown(call: &Call) -> Reply {
 /// Checks the engine's key, if set. vLLM requires the key for the API, and SGLang for everything except health checks
 /// and metrics. In a test cluster, other hosts need the key for metrics, too.
 fn authenticate(engine: &Engine, call: &Call) -> Result<(), ApiError> {
-    const HEALTH: [&str; 7] = [
-        "/health",
-        "/health_generate",
-        "/livez",
-        "/live",
-        "/readyz",
-        "/ready",
-        "/ping",
-    ];
+    const HEALTH: [&str; 6] = ["/health", "/health_generate", "/livez", "/readyz", "/ready", "/ping"];
     let sent = call
         .headers
         .get(header::AUTHORIZATION)

@@ -79,7 +79,6 @@ pub struct Config {
     /// Speed of the simulated hardware.
     pub timing: TimingConfig,
     /// Length and content of responses.
-    #[serde(alias = "answers")]
     pub responses: ResponsesConfig,
     /// KV event publishing.
     pub events: EventsConfig,
@@ -161,7 +160,6 @@ pub struct EventsConfig {
     pub enabled: bool,
     /// Engine version whose event format is used: `vllm-0.9`, `vllm-0.10.2`, `vllm-0.14`, `vllm-0.17`, `vllm-0.20`, `vllm-0.22`
     /// to `vllm-0.24`, `vllm-0.26`, `vllm-0.27`, `vllm-0.29` to `vllm-0.33`, `sglang-0.5.23`, `sglang-1.0.1` or `dynamo-1.6.1`.
-    #[serde(alias = "wire")]
     #[schemars(with = "String")]
     pub event_format: EventFormat,
     /// Encoding of block hashes: `int` (64 bits) or `bytes` (32 bytes).
@@ -191,7 +189,6 @@ pub struct TransferConfig {
     /// Address of the side channel on which decode engines pull blocks.
     pub listen: SocketAddr,
     /// Seconds that a prefill engine keeps blocks for a decode engine to pull.
-    #[serde(alias = "hold_s")]
     pub transfer_timeout_s: f64,
     /// Whether the engine computes the prompt after a failed transfer, like vLLM with `kv_load_failure_policy=recompute`. If not, it
     /// answers with status 500.
@@ -415,14 +412,6 @@ mod tests {
 
     use super::*;
 
-    /// Checks that a field can be set under the `old` and the `new` name. `file` returns a configuration file that uses
-    /// the given name.
-    fn check_alias(old: &str, new: &str, file: impl Fn(&str) -> String) {
-        let config = Config::from_toml(&file(old)).unwrap();
-        assert_eq!(config, Config::from_toml(&file(new)).unwrap());
-        assert_ne!(config, Config::default());
-    }
-
     #[test]
     fn other_hosts_are_served_only_with_a_key() {
         let text = |allowed: bool, security: &str| {
@@ -467,24 +456,5 @@ mod tests {
         let error = |profile, cache| model(profile, cache).unwrap_err().to_string();
         assert!(error("llama", "").contains("llama-70b-fp8-4xh100"));
         assert!(error("llama-8b-bf16-1xh100", "block_size = 0").contains("block_size is 0"));
-    }
-
-    #[test]
-    fn answers_is_an_alias_of_responses() {
-        check_alias("[answers]", "[responses]", |name| format!("{name}\ntokens_min = 5\n"));
-    }
-
-    #[test]
-    fn wire_is_an_alias_of_event_format() {
-        check_alias("wire", "event_format", |name| {
-            format!("[events]\n{name} = \"vllm-0.9\"\n")
-        });
-    }
-
-    #[test]
-    fn hold_s_is_an_alias_of_transfer_timeout_s() {
-        check_alias("hold_s", "transfer_timeout_s", |name| {
-            format!("[transfer]\n{name} = 5.0\n")
-        });
     }
 }

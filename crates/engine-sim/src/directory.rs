@@ -1,6 +1,5 @@
 //! A directory of KV files, with the layout of vLLM's `fs` tier (`v1/kv_offload/file_mapper.py` and `tiering/fs/io.py`).
 
-use std::fmt::Write as _;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
@@ -86,11 +85,7 @@ impl Directory {
     }
 
     fn path(&self, digest: &FileDigest) -> PathBuf {
-        let mut hex = String::new();
-        for byte in digest {
-            // Writing to a string does not fail.
-            let _ = write!(hex, "{byte:02x}");
-        }
+        let hex = hex::encode(digest);
         self.files.join(format!("{}/{}_g0/{hex}.bin", &hex[..3], &hex[3..5]))
     }
 }

@@ -33,7 +33,7 @@ pub struct InitialMember {
     pub address: String,
 }
 
-/// Configuration of an index node. The aliases are the names of earlier versions.
+/// Configuration of an index node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -51,7 +51,6 @@ pub struct Config {
     /// Directory for log and snapshots.
     pub data_dir: PathBuf,
     /// Address of `/metrics`, `/livez` and `/readyz`. Unset: not served.
-    #[serde(alias = "ops_listen")]
     #[schemars(example = "127.0.0.1:7401")]
     pub metrics_listen: Option<SocketAddr>,
     /// Address of the coordinator API for LMCache's servers. Unset: not served. Start them with `--coordinator-url
@@ -64,7 +63,6 @@ pub struct Config {
     /// The members of the cluster, including this node; empty for a cluster of one node. The members form the cluster
     /// in any order of starting, and find each other here if their addresses changed. A node that isn't a member yet
     /// joins the running cluster.
-    #[serde(alias = "peers")]
     pub initial_members: Vec<InitialMember>,
     /// A new node waits until `cairn members add` adds it to a running cluster, instead of forming or joining one.
     pub join: bool,
@@ -79,23 +77,17 @@ pub struct Config {
     /// Longest time that the leader collects batches for one log entry, in milliseconds.
     pub batch_window_ms: u64,
     /// Interval of the leader's heartbeats, in milliseconds (20 to 250).
-    #[serde(alias = "heartbeat_ms")]
     pub heartbeat_interval_ms: u64,
     /// Time without a heartbeat after which a follower starts an election, in milliseconds. The actual timeout is
     /// random, between this value and twice this value.
-    #[serde(alias = "election_ms")]
     pub election_timeout_ms: u64,
     /// Log newer than this is kept after a snapshot, in seconds (at least 60).
-    #[serde(alias = "keep_log_s")]
     pub log_retention_s: u64,
     /// Above this size the oldest log is purged after a snapshot even if it is newer, in MiB.
-    #[serde(alias = "keep_log_mib_max")]
     pub log_retention_max_mib: u64,
     /// A snapshot is taken after this much log, in MiB.
-    #[serde(alias = "snapshot_after_mib")]
     pub snapshot_threshold_mib: u64,
     /// With less free disk space, the node doesn't start and accepts no writes, in MiB.
-    #[serde(alias = "free_disk_mib_min")]
     pub min_free_disk_mib: u64,
     /// The node accepts no writes when its data directory has this size, in MiB; 0: no limit.
     pub disk_quota_mib: u64,
@@ -470,41 +462,5 @@ mod tests {
     fn unknown_setting_is_rejected() {
         let error = toml::from_str::<Config>("node = 3").unwrap_err().to_string();
         assert!(error.contains("node_id"), "{error}");
-    }
-
-    #[test]
-    fn setting_names_of_earlier_versions_work() {
-        let old = r#"
-            ops_listen = "127.0.0.1:9"
-            heartbeat_ms = 101
-            election_ms = 1002
-            keep_log_s = 103
-            keep_log_mib_max = 104
-            snapshot_after_mib = 105
-            free_disk_mib_min = 106
-            [[peers]]
-            id = 1
-            address = "127.0.0.1:7400"
-        "#;
-        let new = r#"
-            metrics_listen = "127.0.0.1:9"
-            heartbeat_interval_ms = 101
-            election_timeout_ms = 1002
-            log_retention_s = 103
-            log_retention_max_mib = 104
-            snapshot_threshold_mib = 105
-            min_free_disk_mib = 106
-            [[initial_members]]
-            id = 1
-            address = "127.0.0.1:7400"
-        "#;
-        let parse = |text| toml::from_str::<Config>(text).unwrap();
-        assert_eq!(parse(old), parse(new));
-        // Each setting differs from the default, so that no name is ignored.
-        let table = |config: &Config| toml::Table::try_from(config).unwrap();
-        let (parsed, default) = (table(&parse(old)), table(&Config::default()));
-        for name in toml::from_str::<toml::Table>(new).unwrap().keys() {
-            assert_ne!(parsed.get(name), default.get(name), "{name}");
-        }
     }
 }

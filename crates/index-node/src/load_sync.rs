@@ -208,7 +208,7 @@ impl LoadHub {
         pools.into_values().collect()
     }
 
-    /// The groups in lockstep, by the latest notes that have any. Routers of earlier releases know none.
+    /// The groups in lockstep, by the latest notes that have any.
     pub(crate) fn lockstep_groups(&self) -> Vec<LockstepGroup> {
         let table = self.table.lock();
         let with_groups = table.findings.values().filter(|(_, notes)| !notes.groups.is_empty());

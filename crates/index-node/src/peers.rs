@@ -138,7 +138,6 @@ pub(crate) fn forwarded<T>(message: T) -> Request<T> {
 fn failed(status: &Status) -> TransportError {
     let text = status.message().to_owned();
     match status.code() {
-        Code::Unimplemented => TransportError::Unsupported,
         Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition | Code::InvalidArgument => {
             TransportError::Rejected(text)
         }

@@ -115,7 +115,7 @@ impl WorkerSpec {
     pub fn describe(&mut self, change: impl FnOnce(&mut Description)) {
         let mut description = Description::clone(&self.description);
         change(&mut description);
-        self.description = description.pack(self.role);
+        self.description = description.pack();
     }
 }
 

@@ -13,11 +13,11 @@ use crate::{Millis, Source, SourceConfig};
 use bytes::{Reader, Writer};
 
 const MAGIC: [u8; 8] = *b"CAIRNCKP";
-/// Version of checkpoints without the part [`reuse`], which all releases can read.
+/// Version of checkpoints without the part [`reuse`].
 const FIRST_VERSION: u32 = 2;
-/// Version of checkpoints with the part [`reuse`], which few engines need.
+/// Version of checkpoints with the part [`reuse`].
 const REUSE_VERSION: u32 = 3;
-/// Version of checkpoints in which that part has any set of cache groups.
+/// The version that agents write. Its part [`reuse`] has any set of cache groups.
 const GROUPS_VERSION: u32 = 4;
 const HEADER: usize = 8 + 4 + 8 + 4;
 /// Largest body that is read: the largest mirror at 64 bytes per block.
@@ -69,14 +69,11 @@ impl Source {
         parts::write_outbox(&mut body, &self.outbox, self.mirror.has_changes());
         parts::write_unknown(&mut body, self.unknown);
         parts::write_mirror(&mut body, &self.mirror);
-        let version = reuse::version_for(&self.mirror);
-        if version > FIRST_VERSION {
-            reuse::write(&mut body, &self.mirror, version);
-        }
+        reuse::write(&mut body, &self.mirror);
         let body = body.into_bytes();
         let mut out = Vec::with_capacity(HEADER + body.len());
         out.extend_from_slice(&MAGIC);
-        out.extend_from_slice(&version.to_le_bytes());
+        out.extend_from_slice(&GROUPS_VERSION.to_le_bytes());
         out.extend_from_slice(&(body.len() as u64).to_le_bytes());
         out.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         out.extend_from_slice(&body);

@@ -43,7 +43,9 @@ pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
 pub use secret::{INVALID_LINES, Secret, SecretFile, SecretSet};
-pub use text_file::{read_secret_to_send, read_small_text_file, read_text_file, read_valid_secret};
+pub use text_file::{
+    read_secret_to_send, read_small_text_file, read_text_file, read_valid_secret, without_byte_order_mark,
+};
 pub use token::equals_secret;
 
 /// Maximum number of tokens or passwords in a file. A rotation needs two.

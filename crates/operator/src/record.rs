@@ -138,9 +138,9 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     for doubt in &fleet.doubts {
         output::line(format!("note: {doubt}"));
     }
-    let quoted = name.to_string().replace('\'', r"'\''");
+    let trace = output::shell_word(&name.to_string());
     output::line(format!(
-        "Next, with your own SLOs: cairn replay --trace '{quoted}' --advise --slo-ttft 2s --slo-tpot 50ms"
+        "Next, with your own SLOs: cairn replay --trace {trace} --advise --slo-ttft 2s --slo-tpot 50ms"
     ));
     Ok(())
 }
@@ -289,15 +289,7 @@ impl Poller<'_> {
             wants_workers,
         };
         let (path, body) = (format!("{url}/cairn/record"), serde_json::to_vec(&poll)?);
-        let page = self
-            .args
-            .access
-            .request(Method::POST, &path, body.into())
-            .await
-            .map_err(|error| match error.to_string().contains("returned 404 Not Found: ") {
-                true => anyhow!("{url} can't record; use the URL of a router of release 0.4.0 or later"),
-                false => error,
-            })?;
+        let page = self.args.access.request(Method::POST, &path, body.into()).await?;
         let page = serde_json::from_value(page)
             .with_context(|| format!("cannot read the response of {path}; use the router's release of Cairn"))?;
         Ok((page, self.started.elapsed()))

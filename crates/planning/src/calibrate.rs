@@ -34,7 +34,7 @@ pub struct CalibrateArgs {
     model: Option<String>,
     /// Longest prompt to send; by default what the engine's max_model_len allows. Prompts of less than 1024 tokens don't show
     /// the costs.
-    #[arg(long, alias = "longest", value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(i64::from(LONGEST_MIN)..))]
+    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(i64::from(LONGEST_MIN)..))]
     max_prompt_tokens: Option<u32>,
     /// Longest time for all measurements. Long prompts and repetitions that don't fit are left out.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "5m")]
@@ -43,7 +43,7 @@ pub struct CalibrateArgs {
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeat: u32,
     /// Write the fitted costs to this file, for `cairn replay --timing`.
-    #[arg(long, alias = "write", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]

@@ -42,9 +42,6 @@ pub enum TransportError {
     /// The peer rejected the message.
     #[error("rejected: {0}")]
     Rejected(String),
-    /// The peer has an older version without this call.
-    #[error("the peer's version doesn't support this call")]
-    Unsupported,
 }
 
 /// The pending reply to a peer message.
@@ -59,13 +56,9 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// Requests a vote.
     fn vote(&self, peer: &Peer, payload: Bytes, timeout: Duration) -> PeerFuture;
     /// Returns whether the peer would vote for this node.
-    fn pre_vote(&self, _peer: &Peer, _payload: Bytes, _timeout: Duration) -> PeerFuture {
-        Box::pin(async { Err(TransportError::Unsupported) })
-    }
+    fn pre_vote(&self, peer: &Peer, payload: Bytes, timeout: Duration) -> PeerFuture;
     /// Requests that the peer takes over as leader.
-    fn take_over(&self, _peer: &Peer, _payload: Bytes, _timeout: Duration) -> PeerFuture {
-        Box::pin(async { Err(TransportError::Unsupported) })
-    }
+    fn take_over(&self, peer: &Peer, payload: Bytes, timeout: Duration) -> PeerFuture;
     /// Sends a snapshot as a stream of chunks.
     fn snapshot(&self, peer: &Peer, chunks: ChunkReceiver) -> PeerFuture;
 }
@@ -142,11 +135,7 @@ pub(crate) struct Connection {
 type RpcError = RPCError<u64, Peer, RaftError<u64>>;
 
 fn rpc_failed(error: &TransportError) -> RpcError {
-    match error {
-        TransportError::Unreachable(_) | TransportError::Rejected(_) | TransportError::Unsupported => {
-            RPCError::Unreachable(Unreachable::new(error))
-        }
-    }
+    RPCError::Unreachable(Unreachable::new(error))
 }
 
 fn not_readable(error: &CodecError) -> RpcError {

@@ -8,7 +8,7 @@ use cairn_fleet::engine_model::Timing;
 
 /// The fleet of a recorded trace. Unknown values are `None`.
 ///
-/// Release 0.4.0 knows no `kinds`, and reads the fields that describe one mean worker instead.
+/// Without `kinds`, the fields describe one mean worker.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct RecordedFleet {
     /// Version of the format.
@@ -49,7 +49,7 @@ pub struct RecordedFleet {
     /// The topic of each doubt. Replay leaves out the doubts that the options settle.
     #[serde(default)]
     pub doubt_codes: Vec<DoubtCode>,
-    /// Each kind of engine, the slowest first; none if all routers were of release 0.4.0.
+    /// Each kind of engine, the slowest first; none in a file of release 0.4.0.
     #[serde(default)]
     pub kinds: Vec<EngineKind>,
     /// Number of engines that share the CPU tier of a host; 0 if none do.

@@ -38,7 +38,7 @@ pub struct RoleArgs {
     check_config: Option<Option<PathBuf>>,
     /// File with the cluster token; overrides `security.cluster_token_file`. An agent or router with a token file of its own
     /// sends that one.
-    #[arg(long, alias = "cluster-token", value_name = "FILE", env = "CAIRN_CLUSTER_TOKEN_FILE")]
+    #[arg(long, value_name = "FILE", env = "CAIRN_CLUSTER_TOKEN_FILE")]
     cluster_token_file: Option<PathBuf>,
     /// Print the ready line as JSON.
     #[arg(long)]

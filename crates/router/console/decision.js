@@ -98,7 +98,7 @@ const Bar = ({ row, longest }) => html`<span class="bar" aria-hidden="true">
   ${PARTS.map(([key, label, part]) => row[key] > 0 && html`<i class=${part} title=${label} style=${{ width: `${(100 * row[key]) / longest}%` }}></i>`)}
 </span>`;
 
-/** The decisions and the unsent requests of a page of `/cairn/decisions`, newest first. Routers up to 0.4.0 list no unsent ones. */
+/** The decisions and the unsent requests of a page of `/cairn/decisions`, newest first. */
 export const requestsOf = ({ decisions, unsent = [] }) => [...decisions, ...unsent].sort((a, b) => b.at_ms - a.at_ms);
 
 const Facts = ({ facts }) => html`<dl class="facts">

@@ -46,7 +46,6 @@ pub struct Config {
     pub listen: String,
     /// Address of the metrics port (`/metrics`, `/status`, `/livez`, `/readyz`); empty for none. `listen` serves all but
     /// `/status`, too.
-    #[serde(alias = "ops_listen")]
     pub metrics_listen: String,
     /// Name of this router in logs and reservations; empty for a random one.
     pub name: String,
@@ -104,7 +103,6 @@ pub struct Config {
     pub pass_through_paths: Vec<String>,
     /// A policy that is evaluated and recorded for each request, but never used to route; empty for none. Options follow its
     /// name, as in `prefix:prefix_length=8192`.
-    #[serde(alias = "shadow")]
     pub shadow_policy: String,
     /// Whether the header `x-cairn-policy` may select the policy of a request.
     pub allow_policy_header: bool,
@@ -133,12 +131,10 @@ pub struct Config {
     /// Origins whose web pages may send requests, such as `https://chat.example`; `*` for all.
     pub cors_origins: Vec<String>,
     /// Number of I/O threads; 0 for one per core. Each has its own connections to clients and engines.
-    #[serde(alias = "lanes")]
     pub io_threads: usize,
     /// Timeout in ms for connecting to an engine.
     pub connect_timeout_ms: u64,
     /// Time in ms between two health checks of an engine.
-    #[serde(alias = "check_interval_ms")]
     pub health_check_interval_ms: u64,
     /// Time in ms without progress after which an engine that answers nothing, or has closed its port, is given up. Open
     /// requests are then retried or ended. 0: only the limit for hung engines ends them.
@@ -154,7 +150,6 @@ pub struct Config {
     pub tokenize_budget_us_per_kib: u64,
     /// Whether requests may be disaggregated: one engine computes the prompt (prefill), another one the output
     /// (decode).
-    #[serde(alias = "split")]
     pub disaggregation: bool,
     /// Whether the router learns the speeds of engines and KV transfers from measured times. Turn it off only in tests with mock
     /// engines: the router then assumes fixed speeds, and finds no slow engine.
@@ -467,22 +462,6 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn old_names_load_to_the_same_config() {
-        let renamed = [
-            ("ops_listen", "metrics_listen", "\"127.0.0.1:1\""),
-            ("shadow", "shadow_policy", "\"prefix\""),
-            ("lanes", "io_threads", "3"),
-            ("check_interval_ms", "health_check_interval_ms", "70"),
-            ("split", "disaggregation", "false"),
-        ];
-        for (old, new, value) in renamed {
-            let load = |name: &str| toml::from_str::<Config>(&format!("{name} = {value}")).unwrap();
-            assert_eq!(load(old), load(new), "{old}");
-            assert_ne!(load(new), Config::default(), "{new}");
-        }
-    }
 
     #[test]
     fn errors_name_the_field() {

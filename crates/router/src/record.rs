@@ -47,8 +47,7 @@ pub struct Page {
     pub arrivals: Vec<Arrival>,
     /// The requests of this or an earlier page that have ended.
     pub ends: Vec<(Stamp, Outcome)>,
-    /// The course of each ended request. Routers up to 0.4.0 send none.
-    #[serde(default)]
+    /// The course of each ended request.
     pub courses: Vec<(Stamp, Course)>,
     /// `None` while no engine takes requests.
     pub engines: Option<Engines>,
@@ -84,7 +83,6 @@ pub struct Arrival {
     /// The request's prompts; usually a single prompt.
     pub prompts: Vec<Prompt>,
     /// The number of inputs of a pooling request, such as an embedding. Such a request has no `prompts`.
-    #[serde(default)]
     pub pooled_inputs: u32,
     /// Keyed hash of the client's affinity id.
     pub session: Option<u64>,
@@ -92,14 +90,12 @@ pub struct Arrival {
     pub max_tokens: Option<u32>,
     /// Whether the router knew all token ids.
     pub is_exact: bool,
-    /// Whether the request asks for several choices per prompt.
+    /// Whether the request asks for several choices per prompt. `cairn record` of 0.10.0 requires the field.
     pub has_several_answers: bool,
-    /// The number of choices; 0 from routers up to 0.4.0.
-    #[serde(default)]
+    /// The number of choices.
     pub choices: u32,
-    /// `None` from routers up to 0.4.0.
-    #[serde(default)]
-    pub sender: Option<Sender>,
+    /// The request's tenant, priority class and SLOs.
+    pub sender: Sender,
 }
 
 /// A request's tenant, priority class and SLOs.
@@ -140,7 +136,6 @@ pub struct Course {
     /// Cached prompt tokens, as reported by the engine.
     pub cached_tokens: Option<u64>,
     /// Tokens of all inputs of a pooling request, as reported by the engine.
-    #[serde(default)]
     pub pooled_tokens: Option<u32>,
 }
 
@@ -217,8 +212,7 @@ pub struct Engines {
     pub namespace: u64,
     /// The router's policy.
     pub policy: PolicyConfig,
-    /// Whether another router chooses the workers instead. Routers up to 0.5.0 don't say.
-    #[serde(default)]
+    /// Whether another router chooses the workers instead.
     pub passes_through: bool,
     /// Whether the router has SLOs for the model.
     pub has_targets: bool,
@@ -240,11 +234,9 @@ pub struct Engines {
     pub all_requests: u64,
     /// Caveats about the summary, as sentences.
     pub doubts: Vec<String>,
-    /// The topic of each, as in the fleet file. Routers up to 0.4.0 send none.
-    #[serde(default)]
+    /// The topic of each, as in the fleet file.
     pub doubt_codes: Vec<String>,
-    /// The roster, if requested by the poll. Routers up to 0.4.0 send none.
-    #[serde(default)]
+    /// The roster, if requested by the poll.
     pub roster: Option<Roster>,
 }
 

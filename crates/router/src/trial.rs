@@ -77,17 +77,14 @@ pub struct Page {
     pub unexplained: u64,
     /// The pool's engines.
     pub engines: Vec<Engine>,
-    /// The counters of the engines that generate output; `None` if an engine has none, and from release 0.7.0.
-    #[serde(default)]
+    /// The counters of the engines that generate output; `None` if an engine has none.
     pub decoding: Option<Decoding>,
     /// Prefill and decode engines that the traffic needs; `None` without P/D disaggregation.
     pub needed_by_role: Option<[f64; 2]>,
     /// The cluster's other routers; `None` if the router has no index that would name other routers.
     pub routers: Option<Vec<Router>>,
-    /// The changes that clients see in Cairn's turns; `None` from release 0.6.0, which bypasses the other router's
-    /// keys.
-    #[serde(default)]
-    pub changes: Option<Vec<ClientChange>>,
+    /// The changes that clients see in Cairn's turns.
+    pub changes: Vec<ClientChange>,
 }
 
 /// One request of the pool.
@@ -123,7 +120,7 @@ pub struct Request {
     pub cached_tokens: Option<u64>,
     /// Length of the longest choice in tokens; 0 unless the response is complete.
     pub output_tokens: u64,
-    /// The pace of an open stream; `None` at its start, and from release 0.7.0.
+    /// The pace of an open stream; `None` at its start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
     /// Number of choices, for all prompts together.
@@ -233,6 +230,6 @@ pub struct Engine {
 pub struct Router {
     /// The router's name in the cluster.
     pub name: String,
-    /// The router's base URL; empty if the router or an index node has an earlier release.
+    /// The router's base URL; empty until the router has named it.
     pub url: String,
 }

@@ -1,5 +1,6 @@
 //! The rules for the text of every configuration file: encodings, warnings and errors.
 
+use cairn_net::security::without_byte_order_mark;
 use toml::Value;
 
 use crate::ConfigWarning;
@@ -12,30 +13,12 @@ const SIMILAR: f64 = 0.85;
 /// # Errors
 /// What is wrong with the encoding, and what to do.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let units = |unit: fn([u8; 2]) -> u16| -> Vec<u16> {
-        let pairs = bytes.chunks_exact(2).skip(1);
-        pairs.map(|pair| unit([pair[0], pair[1]])).collect()
-    };
-    let utf16 = match bytes {
-        [0xff, 0xfe, ..] => Some(units(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => Some(units(u16::from_be_bytes)),
-        _ => None,
-    };
-    if let Some(units) = utf16 {
-        return String::from_utf16(&units).map_err(|_| "it isn't valid UTF-16 text; save it as UTF-8".to_owned());
-    }
-    let text = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    match std::str::from_utf8(text) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => {
-            let line = text[..error.valid_up_to()]
-                .iter()
-                .filter(|byte| **byte == b'\n')
-                .count()
-                + 1;
-            Err(format!("line {line} isn't UTF-8 text; save the file as UTF-8"))
-        }
-    }
+    let text = without_byte_order_mark(bytes).ok_or("it isn't valid UTF-16 text; save it as UTF-8")?;
+    String::from_utf8(text).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        format!("line {line} isn't UTF-8 text; save the file as UTF-8")
+    })
 }
 
 /// The warnings that don't depend on the kind of file. A text that isn't valid TOML has none.
@@ -132,7 +115,7 @@ pub fn explain(error: &toml::de::Error, text: &str, default: &str) -> Option<Str
     Some(message.replace(name, plain))
 }
 
-/// `unknown` is the rest of the parser's message: the key, and all keys that are possible there, also old names.
+/// `unknown` is the rest of the parser's message: the key, and all keys that are possible there.
 fn unknown_key(unknown: &str, default: &str) -> Option<String> {
     let mut names = unknown.split('`').step_by(2);
     let key = names.next()?;

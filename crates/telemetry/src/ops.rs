@@ -27,11 +27,8 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const LIVE: &str = "/livez";
 /// Probe: the role can do its work.
 const READY: &str = "/readyz";
-/// Query with which `/readyz` doesn't fail because engines are missing. Older releases ignore the query.
+/// Query with which `/readyz` doesn't fail because engines are missing.
 pub const WITHOUT_ENGINES: &str = "exclude=engines";
-/// The names of the probes in the first release.
-const LIVE_OLD: &str = "/live";
-const READY_OLD: &str = "/ready";
 
 /// TLS and token check of a metrics port that is reachable from other hosts.
 pub struct OpsGuard {
@@ -143,7 +140,7 @@ where
 /// What a request lacks. The probes need nothing, because a kubelet has neither token nor certificate.
 fn refusal(guard: Option<&(Arc<OpsGuard>, bool)>, request: &Request<Incoming>) -> Option<&'static str> {
     let (guard, has_cert) = guard?;
-    if matches!(request.uri().path(), LIVE | LIVE_OLD | READY | READY_OLD) {
+    if matches!(request.uri().path(), LIVE | READY) {
         return None;
     }
     let sent = request.headers().get(header::AUTHORIZATION);
@@ -170,8 +167,8 @@ fn route(state: &OpsState, request: &Request<Incoming>) -> Response<Full<Bytes>>
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
             reply(StatusCode::OK, kind, state.registry.encode())
         }
-        LIVE | LIVE_OLD => reply(StatusCode::OK, TEXT, "live\n".into()),
-        READY | READY_OLD => match ready() {
+        LIVE => reply(StatusCode::OK, TEXT, "live\n".into()),
+        READY => match ready() {
             Ok(()) => reply(StatusCode::OK, TEXT, "ready\n".into()),
             Err(reason) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
         },

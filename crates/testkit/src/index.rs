@@ -59,8 +59,6 @@ pub struct World {
     pub ack_delay: Duration,
     /// The next batch is acknowledged but the stored blocks are left out.
     pub corrupt_next: bool,
-    /// The index is of a release that doesn't drain leaving workers.
-    pub ignores_leaving: bool,
     subscribers: Vec<mpsc::UnboundedSender<Frame>>,
 }
 

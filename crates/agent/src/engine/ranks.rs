@@ -199,7 +199,7 @@ impl Ranks {
                 ranks: facts.ranks(),
                 host: self.engine_context.host.clone(),
                 role: facts.role,
-                description: description.pack(facts.role),
+                description: description.pack(),
                 engine_block_size: facts.block_size,
                 capacity_blocks: facts.settings.cache.blocks,
                 max_num_seqs: self.config.max_num_seqs.unwrap_or(facts.settings.slots),

@@ -112,25 +112,6 @@ async fn label_takes_a_pod_out_of_service_until_it_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn index_that_cannot_drain_loses_leaving_pods() {
-    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
-    index.world.lock().ignores_leaving = true;
-    let (engines, dir) = (engines(2).await, tempfile::tempdir().unwrap());
-    kubernetes.put("a", engines[0].addr.port(), |_| ());
-    kubernetes.put("b", engines[1].addr.port(), labelled);
-    let agent = start(&index, &kubernetes, dir.path()).await;
-    workers(&index, "the Pod in service", &[&engines[0]]).await;
-    kubernetes.put("a", engines[0].addr.port(), terminating);
-    eventually("no task", async || agent.engines().is_empty()).await;
-    workers(&index, "no worker", &[]).await;
-    assert_eq!(engines[1].requests("/v1/models"), 0);
-
-    index.world.lock().ignores_leaving = false;
-    eventually("drains after an upgrade", async || index.draining().len() == 2).await;
-    agent.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_right_to_set_deletion_costs_is_named() {
     let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
     let (engines, dir) = (engines(2).await, tempfile::tempdir().unwrap());

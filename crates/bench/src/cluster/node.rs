@@ -145,7 +145,7 @@ impl Node {
     pub async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let start = Instant::now();
         while !self
-            .get("/ready")
+            .get("/readyz")
             .await
             .is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
         {

@@ -179,7 +179,7 @@ fn restarted_router_recovers_its_view_from_the_index() {
     let published = [0, 1, 2, 3].map(next_seq);
     crash(&cluster, "router-1");
     eventually_blocking("the router is restarted", || {
-        responds(&format!("{}/ready", cluster.router(0)))
+        responds(&format!("{}/readyz", cluster.router(0)))
     });
     eventually_blocking("the router knows the same cached tokens as before", || {
         cached_tokens(&cluster.router(0)) == before

@@ -20,7 +20,6 @@ mod plans;
 mod profiles;
 mod quick_start;
 mod rehearsal;
-mod release_4ebd320;
 mod releases;
 mod replay_compat;
 mod replay_logs;

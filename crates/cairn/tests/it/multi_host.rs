@@ -44,7 +44,7 @@ fn cluster_beyond_loopback_runs_with_token_and_tls() {
     assert_contains!(run_error(&words(&command, only_token)), index);
     let token = std::fs::read_to_string(&secrets.token).unwrap();
     for (path, sent, expected) in [
-        ("/live", None, "HTTP/1.1 200"),
+        ("/livez", None, "HTTP/1.1 200"),
         ("/metrics", None, "HTTP/1.1 401"),
         ("/metrics", Some("another-token-of-some-length"), "HTTP/1.1 401"),
         ("/metrics", Some(&*token), "HTTP/1.1 200"),

@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn_testkit::{copy_dir, eventually_blocking, free_port};
+use cairn_testkit::{copy_dir, eventually_blocking, fixture, free_port};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::releases::releases;
 use crate::support::{CAIRN, RoleProcess, get_json, post, run_json, signal};
 
 const KEY_SEED: &str = "00000000000000a7";
@@ -326,20 +325,14 @@ fn doctor_reports_a_router_with_another_history() {
 
 #[test]
 #[ignore = "needs releases"]
-fn restore_works_with_mixed_versions_needs_releases() {
-    let released = releases().into_iter().find(|release| release.data.ends_with("2536027"));
-    let program = released.and_then(|release| release.program);
-    let program = program.expect("the first release with backups is there");
-    let restored = |index: &Path, router: &Path| {
+fn restore_works_with_the_last_release_needs_releases() {
+    let released = fixture("CAIRN_RELEASES").join("cairn-fe0b381");
+    let this = PathBuf::from(CAIRN);
+    for (index, router) in [(&released, &this), (&this, &released)] {
         let mut site = Site::of_programs(1, index, router);
         site.save();
         site.advance();
         site.restore();
-        site
-    };
-    restored(&program, CAIRN.as_ref()).agrees();
-    let site = restored(CAIRN.as_ref(), &program);
-    eventually_blocking("doctor reports the released router", || {
-        site.doctor_reports_the_router()
-    });
+        site.agrees();
+    }
 }

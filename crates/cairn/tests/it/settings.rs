@@ -12,9 +12,6 @@ use crate::support::CAIRN;
 
 /// The page is generated from here on.
 const MARK: &str = "<!-- Generated from the doc comments of the settings: run the tests with CAIRN_BLESS=1. -->\n";
-/// Names that are accepted but not printed.
-const OLD_NAMES: &str = "peers ops_listen heartbeat_ms election_ms keep_log_s keep_log_mib_max snapshot_after_mib \
-    free_disk_mib_min ops load_ms discovery_ms audit_ms checkpoint_ms lanes shadow split check_interval_ms answers wire hold_s";
 
 /// Checks what a role prints, and returns the output as a configuration.
 fn printed<T: DeserializeOwned + Default + PartialEq + Debug>(role: &str) -> T {
@@ -31,7 +28,7 @@ fn printed<T: DeserializeOwned + Default + PartialEq + Debug>(role: &str) -> T {
         assert!(!keys.is_empty() || section.contains("[engine.events]"), "{error}");
         for key in keys {
             let is_printed = section.contains(&format!("\n{key} = ")) || all.contains(&format!("{key}]"));
-            assert_ne!(is_printed, OLD_NAMES.split(' ').any(|old| old == key), "{role}: {key}");
+            assert!(is_printed, "{role}: {key}");
         }
     }
     T::default()

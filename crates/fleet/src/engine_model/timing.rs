@@ -15,8 +15,6 @@ const CONTEXT_S_MAX: f64 = 0.001;
 const ENDLESS_S: f64 = 1e9;
 
 /// The costs of one engine in seconds, and the numbers of ranks, stages and drafts.
-///
-/// Saved costs omit the fields from `request_base_s` on if these have their defaults, so older releases can read the others.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
@@ -49,29 +47,29 @@ pub struct Timing {
     #[serde(default = "shared_load_token_s")]
     pub shared_load_token_s: f64,
     /// Per request: HTTP, and the messages between API server and scheduler. The GPU serves other requests meanwhile.
-    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    #[serde(default)]
     pub request_base_s: f64,
     /// Per prompt token, cached or not: parsing and tokenization. The GPU serves other requests meanwhile.
-    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    #[serde(default)]
     pub request_token_s: f64,
     /// 1 if the scheduler plans each batch when the step before begins; otherwise 0. Pipelines ignore the value.
-    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    #[serde(default)]
     pub steps_ahead: u32,
     /// Per token of any rank in a step: the time of the experts, which all ranks share.
-    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    #[serde(default)]
     pub expert_token_s: f64,
     /// Number of ranks in the DP group, each with a separate cache and batch. All costs but the base and the experts'
     /// are a rank's own.
-    #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
+    #[serde(default = "one")]
     pub ranks: u32,
     /// Number of pipeline stages. The costs cover all stages together.
-    #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
+    #[serde(default = "one")]
     pub stages: u32,
     /// Draft tokens that a step verifies for each decoding sequence. Each counts like a further sequence without context.
-    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    #[serde(default)]
     pub drafts: u32,
     /// Tokens that a decoding sequence gains in a step, on average.
-    #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
+    #[serde(default = "one")]
     pub accepted: f64,
 }
 
@@ -100,10 +98,6 @@ impl InvalidTiming {
 
 fn one<T: From<u8>>() -> T {
     1.into()
-}
-
-fn is<const USUAL: u8, T: From<u8> + PartialEq>(value: &T) -> bool {
-    *value == USUAL.into()
 }
 
 // Saved costs that omit loads and transfers default to the values of a 70B model.

@@ -230,11 +230,6 @@ fn timing_file_names_its_shape_and_refuses_an_impossible_one() {
         (Some(5_000), 8, 2)
     );
     assert_eq!(TimingFile::try_from(json!(file.timing)).unwrap().timing, file.timing);
-    assert_eq!(
-        json!(TIMING).as_object().unwrap().len(),
-        11,
-        "older releases refuse further fields"
-    );
     for (field, value, error) in [
         ("accepted", json!(3.5), "accepted is 3.5; give 1 to 3, or more drafts"),
         ("ranks", json!(0), "ranks is 0; give 1 to 512"),

@@ -131,8 +131,7 @@ impl Service {
             tracing::warn!(
                 subscriber = request.follower,
                 entry = request.applied_index,
-                "a subscriber has entries that this index lacks, as after a restore; sending it the whole index. \
-                 A router older than 0.3.0 needs a restart"
+                "a subscriber has entries that this index lacks, as after a restore; sending it the whole index"
             );
         }
         Ok(())

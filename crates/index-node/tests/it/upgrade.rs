@@ -1,31 +1,35 @@
-//! Rolling upgrade from every release and back, during writes.
+//! Rolling upgrade from the last release and back, during writes.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use cairn_net::HeldPort;
 use cairn_proto::v1;
-use cairn_testkit::{eventually, fixture};
+use cairn_testkit::fixture;
 
 use crate::agent::Agent;
-use crate::child::{ChildNode, agree, leader};
+use crate::child::{ChildNode, agree};
 use crate::feed::View;
-use crate::harness::{channel, members_of};
+use crate::harness::channel;
 
 const BLOCKS: u64 = 8;
 
-/// Nodes whose configuration files all releases can read.
 fn nodes(directory: &Path) -> Vec<ChildNode> {
     let ports: Vec<HeldPort> = (0..3).map(|_| HeldPort::hold(0).unwrap()).collect();
     let mut peers = String::new();
     for (id, port) in (1..).zip(&ports) {
-        writeln!(peers, "[[peers]]\nid = {id}\naddress = \"{}\"", port.address()).unwrap();
+        writeln!(
+            peers,
+            "[[initial_members]]\nid = {id}\naddress = \"{}\"",
+            port.address()
+        )
+        .unwrap();
     }
     let node = |(id, port): (u64, HeldPort)| {
         let data = directory.join(id.to_string());
         let text = format!(
-            "cluster = \"test\"\nnode_id = {id}\nlisten = \"{}\"\ndata_dir = {data:?}\nlease_ms = 60000\nfree_disk_mib_min = 0\n{peers}",
+            "cluster = \"test\"\nnode_id = {id}\nlisten = \"{}\"\ndata_dir = {data:?}\nlease_ms = 60000\nmin_free_disk_mib = 0\n{peers}",
             port.address()
         );
         ChildNode::new(id, &text, port, directory)
@@ -33,8 +37,7 @@ fn nodes(directory: &Path) -> Vec<ChildNode> {
     (1..).zip(ports).map(node).collect()
 }
 
-/// Subscribes like a router of the first release. The subscription keeps the feature level down, as a downgrade
-/// requires.
+/// Subscribes without a feature level, which keeps the level down, as a downgrade requires.
 async fn follow(address: &str, view: &View) -> tonic::Streaming<v1::FeedFrame> {
     let request = v1::FollowRequest {
         follower: "router".to_owned(),
@@ -49,15 +52,7 @@ async fn follow(address: &str, view: &View) -> tonic::Streaming<v1::FeedFrame> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn rolling_upgrade_and_back_lose_no_batch_needs_releases() {
-    let files = std::fs::read_dir(fixture("CAIRN_RELEASES"))
-        .unwrap()
-        .map(Result::unwrap);
-    let programs = files.filter(|file| file.file_name().to_string_lossy().starts_with("cairn-"));
-    let upgraded = futures::future::join_all(programs.map(|file| upgrade_and_back(file.path()))).await;
-    assert!(upgraded.len() >= 2, "CAIRN_RELEASES lacks releases");
-}
-
-async fn upgrade_and_back(previous: PathBuf) {
+    let previous = fixture("CAIRN_RELEASES").join("cairn-fe0b381");
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = nodes(directory.path());
     nodes.iter_mut().for_each(|node| node.start_release(&previous));
@@ -88,34 +83,4 @@ async fn upgrade_and_back(previous: PathBuf) {
             agent.verify(address, BLOCKS).await;
         }
     }
-}
-
-/// The first release has no pre-vote, so this version stands for election although it can't win.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn upgraded_node_with_a_short_log_lets_the_first_release_elect_needs_releases() {
-    let first = Path::new(&fixture("CAIRN_RELEASES")).join("cairn-4ebd320");
-    let directory = tempfile::tempdir().unwrap();
-    let mut nodes = nodes(directory.path());
-    nodes.iter_mut().for_each(|node| node.start_release(&first));
-    let mut agent = Agent::register(vec![nodes[0].address(), nodes[1].address()], "a").await;
-    agent.push_until(10, BLOCKS).await;
-    let before = agree(&nodes).await.term;
-    nodes[2].kill();
-    agent.push_until(20, BLOCKS).await;
-    // Without a leader, nobody sends the upgraded node the missing entries.
-    let leader = leader(&nodes[..2]).await;
-    nodes[leader].kill();
-    nodes[2].restart();
-    eventually("the upgraded node has lost two elections", async || {
-        let members = members_of(&nodes[2].address()).await?;
-        members
-            .into_iter()
-            .find(|member| member.id == 3 && member.term >= before + 2)
-    })
-    .await;
-    nodes[leader].start_release(&first);
-    agent.push_until(30, BLOCKS).await;
-    agree(&nodes).await;
-    agent.verify(&nodes[2].address(), BLOCKS).await;
 }

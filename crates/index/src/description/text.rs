@@ -10,7 +10,7 @@ use cairn_blocks::{ChunkRule, FileRule, InvalidChunkRule};
 
 use super::{Caching, Description, PeerTier};
 use crate::revision::plain;
-use crate::{CacheNotes, Directory, EngineType, Inexact, Lockstep, ReuseRule, Role};
+use crate::{CacheNotes, Directory, EngineType, Inexact, Lockstep, ReuseRule};
 
 const RECOMPUTES: &str = "recomputes";
 const UNIT: &str = "unit";
@@ -138,7 +138,7 @@ impl Packed {
 impl Default for Packed {
     /// An engine of which nothing is known.
     fn default() -> Self {
-        Description::new(EngineType::FALLBACK).pack(Role::Both)
+        Description::new(EngineType::FALLBACK).pack()
     }
 }
 
@@ -159,20 +159,13 @@ impl PartialEq for Packed {
 impl Eq for Packed {}
 
 impl Description {
-    /// Writes the strings of an engine's worker that has this role.
+    /// Writes the strings of an engine's worker.
     #[must_use]
-    pub fn pack(self, role: Role) -> Packed {
+    pub fn pack(self) -> Packed {
         let name = self.engine.registered_as().as_str();
         let cache = write_cache(self.reuse, &self.notes);
         let mut leaving = Writer::default();
         leaving.flag(LEAVING, self.is_leaving);
-        // Routers of the first release would send whole requests to such a worker if its kind had a parameter. No release reads
-        // the address of a worker in this role.
-        if (self.engine, role) == (EngineType::Sglang, Role::Decode) {
-            let setup = Some(write_setup(&self, 0)).filter(|setup| !setup.is_empty());
-            let bootstrap = setup.or_else(|| self.bootstrap.clone());
-            return Packed::new(format!("{name}{cache}{}", leaving.0), bootstrap, self);
-        }
         let kind = format!("{name}{cache}{}{}", write_setup(&self, name.len()), leaving.0);
         Packed::new(kind, self.bootstrap.clone(), self)
     }
@@ -358,8 +351,8 @@ fn read_directory(head: &str) -> Option<Directory> {
 mod tests {
     use super::*;
 
-    fn read_back(description: &Description, role: Role) -> Description {
-        let packed = description.clone().pack(role);
+    fn read_back(description: &Description) -> Description {
+        let packed = description.clone().pack();
         read(packed.kind_text(), packed.bootstrap_text().unwrap_or_default())
     }
 
@@ -386,9 +379,7 @@ mod tests {
                 ignores_salt: bit(3) > 0,
             };
             description.stages = 2;
-            for role in [Role::Both, Role::Decode] {
-                assert_eq!(read_back(&description, role), description);
-            }
+            assert_eq!(read_back(&description), description);
         }
     }
 
@@ -402,7 +393,7 @@ mod tests {
                 inexact: Some(cause),
                 named_tokens: Some(32_000),
             };
-            assert_eq!(read_back(&description, Role::Both), description);
+            assert_eq!(read_back(&description), description);
         }
     }
 
@@ -415,8 +406,8 @@ mod tests {
             exists: Some(true),
             chunk_tokens: Some(256),
         };
-        assert_eq!(read_back(&description, Role::Prefill), description);
-        let packed = description.pack(Role::Prefill);
+        assert_eq!(read_back(&description), description);
+        let packed = description.pack();
         assert_eq!(packed.kind_text(), "vllm; peer=h:5710; peer_tier=true; peer_chunk=256");
         assert_eq!(packed.bootstrap_text(), Some("h:8998"));
     }

@@ -113,10 +113,10 @@ fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
         is_leaving: has("leaving"),
     };
     // The file's engines with all parameters have only the followers that end within 896 bytes.
-    while has("reuse") && description.clone().pack(role).kind_text().len() > 896 + "; leaving".len() {
+    while has("reuse") && description.clone().pack().kind_text().len() > 896 + "; leaving".len() {
         description.followers.pop();
     }
-    let packed = description.pack(role);
+    let packed = description.pack();
     worker(role, received(packed.kind_text(), packed.bootstrap_text()))
 }
 

@@ -50,13 +50,3 @@ fn revision_changes_nothing_else_and_differs_if_a_part_does() {
         assert_eq!(*seen.entry(text).or_insert(revision.clone()), revision);
     }
 }
-
-#[test]
-fn first_release_still_knows_a_decode_worker_of_sglang() {
-    let mut decode = worker("sglang", Role::Decode);
-    decode.describe(|description| description.revision = Some("sglang 1.0.1".into()));
-    assert_eq!(
-        (decode.description.kind_text(), decode.description.bootstrap_text()),
-        ("sglang", Some("; revision=sglang 1.0.1"))
-    );
-}

@@ -3,7 +3,7 @@
 use cairn_index::Inexact;
 
 use super::bytes::{Reader, Writer};
-use super::{CheckpointError, FIRST_VERSION, GROUPS_VERSION, REUSE_VERSION};
+use super::{CheckpointError, REUSE_VERSION};
 use crate::EngineHash;
 use crate::hit_rule::{Group, GroupBlock, MAX_GROUPS, Need};
 use crate::mirror::{Belief, CERTAIN_CHUNKS, Groups, Guesses, Holding, Learned, Mirror, PrefixEnds, TIERS};
@@ -15,28 +15,12 @@ const WHOLE_PREFIX: u32 = u32::MAX;
 /// Version 3 has this window for groups with states.
 const STATE: u32 = 2;
 
-/// The earliest version that can store a mirror, so that earlier releases read the checkpoints of ordinary engines.
-pub(super) fn version_for(mirror: &Mirror) -> u32 {
-    let learned = mirror.learned();
-    if mirror.inexact().is_some() || !mirror.ends().rule.is_empty() {
-        GROUPS_VERSION
-    } else if learned.recomputes || learned.large_chunk().is_some() {
-        REUSE_VERSION
-    } else {
-        FIRST_VERSION
-    }
-}
-
-pub(super) fn write(out: &mut Writer, mirror: &Mirror, version: u32) {
+pub(super) fn write(out: &mut Writer, mirror: &Mirror) {
     let learned = mirror.learned();
     out.u8(u8::from(learned.recomputes));
     out.u32(learned.block_size);
     out.u32(learned.large_chunk().unwrap_or(0));
     out.u8(u8::from(learned.names_last_only));
-    if version == REUSE_VERSION {
-        // A block size and three lists of window groups, which such a mirror doesn't have.
-        return [0; 4].into_iter().for_each(|none| out.u32(none));
-    }
     write_rule(out, mirror.groups(), mirror.ends());
     write_blocks(out, mirror.ends());
 }

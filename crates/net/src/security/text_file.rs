@@ -3,6 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use encoding_rs::{Encoding, UTF_8};
+
 use super::{FileContent, Secret, SecretFile};
 
 /// Reads a file with a password, a key or certificates.
@@ -52,19 +54,23 @@ pub fn read_valid_secret(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
+/// Removes a byte order mark, and converts UTF-16 to UTF-8. Other content is unchanged. `None` for invalid UTF-16.
+#[must_use]
+pub fn without_byte_order_mark(content: &[u8]) -> Option<Vec<u8>> {
+    let (encoding, mark_bytes) = Encoding::for_bom(content).unwrap_or((UTF_8, 0));
+    let text = &content[mark_bytes..];
+    if encoding == UTF_8 {
+        return Some(text.to_vec());
+    }
+
+    // A tool that doesn't know UTF-16 may have appended a line break of one byte.
+    let whole_units = &text[..text.len() / 2 * 2];
+    let decoded = encoding.decode_without_bom_handling_and_without_replacement(whole_units)?;
+    Some(decoded.into_owned().into_bytes())
+}
+
 fn plain(content: Vec<u8>) -> Vec<u8> {
-    let decoded = |unit: fn([u8; 2]) -> u16| {
-        let pairs = content.chunks_exact(2).skip(1);
-        let units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).map(String::into_bytes).ok()
-    };
-    let text = match &content[..] {
-        [0xff, 0xfe, ..] => decoded(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => decoded(u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, text @ ..] => Some(text.to_vec()),
-        _ => None,
-    };
-    text.unwrap_or(content)
+    without_byte_order_mark(&content).unwrap_or(content)
 }
 
 #[cfg(test)]
@@ -82,6 +88,7 @@ mod tests {
             format!("\u{feff}{written}").into_bytes(),
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
+            [utf16(u16::to_le_bytes), b"\n".to_vec()].concat(),
         ] {
             assert_eq!(plain(content), written.as_bytes());
         }

@@ -81,14 +81,14 @@ impl Authority {
 
 /// The content of a token file: 256 random bits.
 pub fn new_token() -> anyhow::Result<String> {
-    Ok(hex(&random::<32>()?) + "\n")
+    Ok(hex::encode(random::<32>()?) + "\n")
 }
 
 /// The subject follows from the key, so a later run needn't parse `ca.pem`, and two clusters never have the same
 /// subject. Existing directories depend on this rule.
 fn authority_params(key: &KeyPair) -> anyhow::Result<CertificateParams> {
     let public = key.public_key_raw();
-    let subject = format!("Cairn CA {}", hex(&public[public.len().saturating_sub(8)..]));
+    let subject = format!("Cairn CA {}", hex::encode(&public[public.len().saturating_sub(8)..]));
     let mut params = params(&[], &subject, AUTHORITY_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -112,8 +112,4 @@ fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let filled = OsRng.try_fill_bytes(&mut bytes);
     filled.context("cannot read random bytes from the operating system")?;
     Ok(bytes)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -65,8 +65,8 @@ pub struct Cluster {
     /// The name of the weights on the hosts that are added now. It isn't saved, because a later host may have other weights.
     #[serde(skip)]
     pub revision: Option<String>,
-    /// Whether the engines fetch cached blocks from each other. It is written only if set, because earlier releases reject the key.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the engines fetch cached blocks from each other.
+    #[serde(default)]
     pub peer_fetch: bool,
     /// Further names in the certificates of routers.
     router_names: Vec<Address>,

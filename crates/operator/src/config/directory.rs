@@ -238,9 +238,7 @@ impl Directory {
                 )),
             }
         }
-        output::note(
-            "The index nodes have changed, so install the files of all hosts again. Roles up to release 0.6.0 also need a restart.",
-        );
+        output::note("The index nodes have changed, so install the files of all hosts again.");
         Ok(files)
     }
 

@@ -42,7 +42,6 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         .iter()
         .map(|engine| (&engine.name, &engine.inspection.config_warnings));
     for (place, warnings) in services.chain(engines) {
-        // Earlier releases have no such field.
         for warning in Vec::deserialize(warnings).unwrap_or_default() {
             add(place, warning);
         }

@@ -63,11 +63,6 @@ fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings
     }
 }
 
-fn is_loading_tokenizer(pool: &Value) -> bool {
-    // Releases up to 0.9.0 only show it by a state without a text.
-    pool["tokenizer_loading"] == true || (pool["tokenizer_loaded"] == false && pool["tokenizer"] == "")
-}
-
 fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
     let name = pool["pool"].as_str().unwrap_or_default();
     let place = format!("{router}, pool {name}");
@@ -97,7 +92,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             ),
             keys,
         );
-    } else if is_loading_tokenizer(pool) {
+    } else if pool["tokenizer_loading"] == true {
         findings.add(
             Severity::Note,
             Check::RouterTokenizer,

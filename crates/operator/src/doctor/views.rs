@@ -16,8 +16,6 @@ use super::fleet::Service;
 use crate::inspect::IndexAccess;
 use crate::inspect::access::Server;
 
-/// Time for all index nodes to apply a router's last entry. Nodes of earlier releases don't wait for the entry.
-const SETTLE_TIME: Duration = Duration::from_millis(300);
 /// Longest wait for the first frame of the feed, before which a node may have to write a snapshot.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that has just started can't confirm earlier entries, so one failure proves nothing.
@@ -58,7 +56,6 @@ async fn is_confirmed(access: &IndexAccess, view: &Value) -> anyhow::Result<bool
         feature_level: FeatureLevel::LATEST.0,
         ..FollowRequest::default()
     };
-    tokio::time::sleep(SETTLE_TIME).await;
     let following = access.call_on(|channel| async move {
         let mut feed = FeedClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         feed.follow(request.clone()).await

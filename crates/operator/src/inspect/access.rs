@@ -27,34 +27,16 @@ pub struct AccessArgs {
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_CONFIG")]
     config: Option<PathBuf>,
     /// File with the cluster token.
-    #[arg(
-        long,
-        alias = "cluster-token",
-        global = true,
-        value_name = "FILE",
-        env = "CAIRN_CLUSTER_TOKEN_FILE"
-    )]
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_CLUSTER_TOKEN_FILE")]
     cluster_token_file: Option<PathBuf>,
     /// File with the operators' token. Index nodes, agents and routers without such a token accept the cluster token instead.
-    #[arg(
-        long,
-        alias = "token",
-        global = true,
-        value_name = "FILE",
-        env = "CAIRN_OPERATOR_TOKEN_FILE"
-    )]
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_OPERATOR_TOKEN_FILE")]
     operator_token_file: Option<PathBuf>,
     /// File with the metrics token, for the metrics ports of agents and tiers.
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_METRICS_TOKEN_FILE")]
     metrics_token_file: Option<PathBuf>,
     /// PEM file with the CA certificate of the index nodes and routers.
-    #[arg(
-        long,
-        alias = "tls-ca",
-        global = true,
-        value_name = "FILE",
-        env = "CAIRN_TLS_CA_FILE"
-    )]
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_TLS_CA_FILE")]
     tls_ca_file: Option<PathBuf>,
     /// PEM file with a client certificate, for servers that require one.
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_TLS_CERT_FILE")]
@@ -250,11 +232,6 @@ impl AccessArgs {
             }
         })
     }
-}
-
-/// Whether a request failed because the server lacks the path, as routers of earlier releases do.
-pub fn is_not_found(error: &anyhow::Error) -> bool {
-    error.to_string().contains("returned 404")
 }
 
 fn is_unauthorized(error: &anyhow::Error) -> bool {

@@ -54,7 +54,6 @@ enum Change {
         new_address: String,
     },
     /// Recover after the permanent loss of a majority: make one stopped node, with its data, the only member.
-    #[command(alias = "recover-alone")]
     ForceNewCluster {
         /// Configuration file of the stopped node.
         #[arg(long, value_name = "FILE")]

@@ -19,7 +19,7 @@ use self::cells::duration;
 use self::prometheus::Prometheus;
 use self::savings::{Savings, Tiers, print_comparison, print_tiers};
 use self::traffic::Traffic;
-use super::access::{AccessArgs, Routers, is_not_found, tls_access};
+use super::access::{AccessArgs, Routers, tls_access};
 
 /// Arguments of `cairn report`.
 #[derive(Args, Debug)]
@@ -186,26 +186,14 @@ async fn from_routers(args: &ReportArgs) -> anyhow::Result<Report> {
 
     let is_recent = args.since.is_some_and(|since| since.0 <= ROUTER_STEP_S);
     let path = if is_recent { "traffic" } else { "traffic?total=1" };
-    match routers.read(&args.access, path).await {
-        Ok(pages) => {
-            for (url, page) in pages {
-                let added = report.traffic.add(page);
-                added.with_context(|| {
-                    format!("{url} returned an unknown format; use the `cairn` of the router's version")
-                })?;
-            }
-        }
-        Err(error) if is_not_found(&error) => {
-            let gap = "Routers up to 0.8.0 count no output tokens, tiers, causes or latency by class.";
-            report.gaps.push(gap.to_owned());
-        }
-        Err(error) => return Err(error),
+    for (url, page) in routers.read(&args.access, path).await? {
+        let added = report.traffic.add(page);
+        added.with_context(|| format!("{url} returned an unknown format; use the `cairn` of the router's version"))?;
     }
     report.traffic_source = format!("by {}", routers.coverage());
     let lacking = routers.missing.iter().map(|one| one.place().to_owned());
     for place in lacking.filter(|place| !report.missing_routers.contains(place)) {
-        let gap =
-            format!("Work and latency lack the router {place}, which has release 0.8.0 or earlier, or has failed.");
+        let gap = format!("Work and latency lack the router {place}, which has failed.");
         report.gaps.push(gap);
     }
     Ok(report)

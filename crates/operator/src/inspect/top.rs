@@ -57,8 +57,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 struct Update {
     fleet: Fleet,
     last_minute: LastMinute,
-    /// Routers up to 0.3.0 have no such page.
-    queue: anyhow::Result<Queue>,
+    queue: Queue,
 }
 
 /// Runs the command.
@@ -68,7 +67,7 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
         .swap_remove(0);
     let (fleet, last_minute, queue) = read(&args, &router)?;
     if args.json && args.queue {
-        output::line(queue?.to_string());
+        output::line(queue.to_string());
         return Ok(());
     }
     if args.json {
@@ -79,13 +78,14 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
         output::line(page.to_string());
         return Ok(());
     }
-    let (mut fleet, queue) = (Fleet::parse(fleet)?, queue.and_then(Queue::parse));
+    let mut fleet = Fleet::parse(fleet)?;
+    let queue = Queue::parse(queue)?;
     if args.once {
         fleet.workers.sort_by(|a, b| args.sort.compare(a, b));
         let summary = format!("{}  {}", fleet.summary(&last_minute), fleet.view_problem());
         output::line(summary.trim_end());
         if args.queue {
-            let [pools, waiting] = queue?.tables();
+            let [pools, waiting] = queue.tables();
             output::table(&pools);
             output::line("");
             output::table(&waiting);
@@ -113,11 +113,10 @@ fn read_repeatedly(args: TopArgs, mut router: String) -> mpsc::Receiver<Result<U
         loop {
             std::thread::sleep(args.interval);
             let update = read(&args, &router).and_then(|(fleet, last_minute, queue)| {
-                let (fleet, queue) = (Fleet::parse(fleet)?, queue.and_then(Queue::parse));
                 Ok(Update {
-                    fleet,
+                    fleet: Fleet::parse(fleet)?,
                     last_minute,
-                    queue,
+                    queue: Queue::parse(queue)?,
                 })
             });
             if update.is_err()
@@ -133,7 +132,7 @@ fn read_repeatedly(args: TopArgs, mut router: String) -> mpsc::Receiver<Result<U
     receiver
 }
 
-fn read(args: &TopArgs, router: &str) -> anyhow::Result<(Value, LastMinute, anyhow::Result<Value>)> {
+fn read(args: &TopArgs, router: &str) -> anyhow::Result<(Value, LastMinute, Value)> {
     let access = &args.router.access;
     block_on(async {
         let get = async |path: &str| {
@@ -141,14 +140,13 @@ fn read(args: &TopArgs, router: &str) -> anyhow::Result<(Value, LastMinute, anyh
             access.request(Method::GET, &url, Bytes::new()).await
         };
         let mut fleet = get("fleet").await?;
-        // Routers up to 0.8.0 have no such page.
-        let others = get("routers").await.unwrap_or_default();
+        let others = get("routers").await?;
         if let (Some(page), Some(others)) = (fleet.as_object_mut(), others["routers"].as_array()) {
             page.insert("other_routers".to_owned(), json!(others.len()));
         }
         let since = |ms| fleet["at_ms"].as_u64().unwrap_or_default().saturating_sub(ms);
         let history = get(&format!("history?after={}", since(60_000))).await?;
-        let queue = get(&format!("queue?after={}", since(TREND_MS))).await;
+        let queue = get(&format!("queue?after={}", since(TREND_MS))).await?;
         Ok((fleet, LastMinute::parse(&history), queue))
     })
 }

@@ -80,10 +80,7 @@ impl FleetSummary {
         self.unfit_requests += requests * usize::from(engines.is_timing_unfit);
         *self.by_workers.entry(engines.workers).or_default() += requests;
         let codes = serde_json::from_value::<Vec<DoubtCode>>(engines.doubt_codes.clone().into()).unwrap_or_default();
-        let doubts = Doubt::list(&engines.doubts, &codes);
-        // Routers of 0.4.0 take the prompts that a prefill engine computes at once for the slots of all.
-        let has_slots = !doubts.iter().any(|doubt| doubt.code == DoubtCode::Roles) || !codes.is_empty();
-        for doubt in doubts {
+        for doubt in Doubt::list(&engines.doubts, &codes) {
             *self.by_doubt.entry(doubt).or_default() += requests;
         }
         self.has_several_policies |=
@@ -91,7 +88,6 @@ impl FleetSummary {
         self.has_several_namespaces |= engines.namespace != self.last.namespace;
         self.last = Engines {
             capacity_tokens: engines.capacity_tokens.or(self.last.capacity_tokens),
-            slots: engines.slots.filter(|_| has_slots),
             ..engines
         };
     }

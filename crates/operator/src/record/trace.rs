@@ -108,8 +108,7 @@ struct Row<'a> {
     block_size: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     session_id: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    recorded: Option<Recorded>,
+    recorded: Recorded,
     hash_ids: &'a [u64],
 }
 
@@ -229,10 +228,6 @@ impl TraceWriter {
                 !arrival.is_exact,
                 "weren't fully tokenized, so their prompt lengths and prefixes are estimates",
             ),
-            (
-                arrival.has_several_answers && arrival.choices == 0 && arrival.prompts.len() == 1,
-                "had several answers, which count as one long answer",
-            ),
         ];
         let choices = arrival.choices.clamp(1, CHOICES_MAX);
         for (_, guess) in guesses.into_iter().filter(|(holds, _)| *holds) {
@@ -248,12 +243,12 @@ impl TraceWriter {
                 // The requests of a session follow each other, and choices don't.
                 session_id: arrival.session.filter(|_| choice == 0),
                 // An engine reports one number of cached tokens for all prompts and choices.
-                recorded: recorded.map(|recorded| Recorded {
+                recorded: Recorded {
                     cached_tokens: recorded
                         .cached_tokens
                         .filter(|_| choice == 0 && arrival.prompts.len() == 1),
                     ..recorded
-                }),
+                },
                 hash_ids: &prompt.ids,
             })?;
             line.push(b'\n');
@@ -264,9 +259,9 @@ impl TraceWriter {
         Ok(())
     }
 
-    /// `None` if the request's router is of release 0.4.0.
-    fn recorded(&mut self, request: &Request) -> Option<Recorded> {
-        let (sender, course) = (request.arrival.sender?, request.course);
+    fn recorded(&mut self, request: &Request) -> Recorded {
+        let sender = request.arrival.sender;
+        let course = request.course;
         let number = |known: &mut BTreeMap<u64, u32>, hash: u64| {
             let next = known.len() as u32;
             *known.entry(hash).or_insert(next)
@@ -275,7 +270,7 @@ impl TraceWriter {
             |us: u64| (us / 100) as f32 / 10.0,
             |value: u64| u32::try_from(value).unwrap_or(u32::MAX),
         );
-        Some(Recorded {
+        Recorded {
             outcome: course.map_or(RecordedOutcome::Unknown, |course| match course.fate {
                 Fate::Served => RecordedOutcome::Served,
                 Fate::Refused => RecordedOutcome::Refused,
@@ -294,7 +289,7 @@ impl TraceWriter {
             target_ttft_ms: sender.targets_ms[0].map(narrow),
             target_tpot_ms: sender.targets_ms[1].map(narrow),
             sheddable: sender.is_sheddable,
-        })
+        }
     }
 }
 

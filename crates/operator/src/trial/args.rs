@@ -67,7 +67,7 @@ pub struct TrialArgs {
     #[arg(long, value_name = "PRICE")]
     gpu_price: Option<Price>,
     /// The pool or its model. Required if the routers serve several.
-    #[arg(long, alias = "model", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     pub(super) pool: Option<String>,
     /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for more. Routers with an index name each other.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
@@ -109,7 +109,7 @@ impl TrialArgs {
         let name = path.display();
         let file = std::fs::File::open(path).with_context(|| format!("cannot read --standby {name}"))?;
         let mut report: Report = serde_json::from_reader(std::io::BufReader::new(file))
-            .with_context(|| format!("--standby {name} is no JSON report of `cairn trial` 0.7.0 or later"))?;
+            .with_context(|| format!("--standby {name} is no JSON report of `cairn trial`"))?;
         let design = &mut report.design;
         ensure!(
             !design.simulated,

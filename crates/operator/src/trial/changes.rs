@@ -24,24 +24,13 @@ pub struct Changes {
 
 impl Changes {
     pub fn add(&mut self, pages: &[Page]) {
-        for page in pages {
-            let outdated = (page.changes.is_none() && page.rival_url.is_some()).then(|| ClientChange {
-                check: "release".into(),
-                is_immediate: true,
-                problem: format!(
-                    "Router {} has release 0.6.0, which bypasses the other router's API keys",
-                    page.router
-                ),
-                remedy: "upgrade it".into(),
-            });
-            for change in page.changes.iter().flatten().chain(&outdated) {
-                let known = self
-                    .by_check
-                    .entry(change.check.clone())
-                    .or_insert_with(|| change.clone());
-                if change.is_immediate || !known.is_immediate {
-                    known.clone_from(change);
-                }
+        for change in pages.iter().flat_map(|page| &page.changes) {
+            let known = self
+                .by_check
+                .entry(change.check.clone())
+                .or_insert_with(|| change.clone());
+            if change.is_immediate || !known.is_immediate {
+                known.clone_from(change);
             }
         }
     }
@@ -90,7 +79,7 @@ impl Changes {
 pub fn has_immediate(pages: &[Page]) -> bool {
     pages
         .iter()
-        .flat_map(|page| page.changes.iter().flatten())
+        .flat_map(|page| &page.changes)
         .any(|change| change.is_immediate)
 }
 

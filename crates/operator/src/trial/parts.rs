@@ -174,7 +174,7 @@ mod tests {
             arrivals.iter().map(request).collect()
         };
         let page = Page {
-            changes: None,
+            changes: Vec::new(),
             router: "a".into(),
             part,
             pool: "m".into(),

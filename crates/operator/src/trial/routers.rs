@@ -115,11 +115,11 @@ impl<'a> Routers<'a> {
         let failure = round.failures.iter().find(|(url, _)| *url == other.url);
         let cause = match failure {
             Some((_, error)) => format!("{error:#}"),
-            None if other.url.is_empty() => "it or an index node has release 0.5.0 or earlier".into(),
+            None if other.url.is_empty() => "it hasn't named its address yet".into(),
             None => format!("it listens at {}", other.url),
         };
         bail!(
-            "all routers must switch together, but router {} can't be reached: {cause}. Upgrade or stop it, or name its URL with --router",
+            "all routers must switch together, but router {} can't be reached: {cause}. Stop it, or name its URL with --router",
             other.name
         )
     }
@@ -129,11 +129,7 @@ async fn send(access: &AccessArgs, url: &str, poll: &Poll) -> anyhow::Result<Pag
     let path = format!("{url}/cairn/trial");
     let page = access
         .request(Method::POST, &path, serde_json::to_vec(poll)?.into())
-        .await;
-    let page = page.map_err(|error| match error.to_string().contains("returned 404 Not Found: ") {
-        true => anyhow!("{url} can't take part in a trial; upgrade it to release 0.6.0 or later"),
-        false => error,
-    })?;
+        .await?;
     serde_json::from_value(page)
         .with_context(|| format!("cannot read the response of {path}; use the router's release of Cairn"))
 }

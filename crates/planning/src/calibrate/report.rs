@@ -100,9 +100,9 @@ fn row(point: &Point) -> Vec<String> {
 fn costs(fitted: &Calibration) -> anyhow::Result<Vec<Vec<String>>> {
     let mut rows = vec![vec!["cost".to_owned(), "seconds".to_owned()]];
     for (name, value) in serde_json::to_value(fitted.timing)?.as_object().into_iter().flatten() {
-        let is_step_cost = ["host_load", "transfer", "shared_load", "request", "steps_ahead"]
+        let is_step_cost = ["step_base", "prefill_", "decode_"]
             .iter()
-            .all(|other| !name.starts_with(other));
+            .any(|start| name.starts_with(start));
         if is_step_cost {
             rows.push(vec![name.clone(), format!("{:.3e}", value.as_f64().unwrap_or(0.0))]);
         }

@@ -145,7 +145,7 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "TOKENS")]
     block_size: Option<u32>,
     /// Tokens per `hash_id` of the trace; by default detected.
-    #[arg(long, alias = "trace-block", value_name = "TOKENS")]
+    #[arg(long, value_name = "TOKENS")]
     trace_block_size: Option<u32>,
     /// Use only the requests of this model, if the trace has several.
     #[arg(long, value_name = "NAME")]
@@ -200,7 +200,7 @@ pub struct ReplayArgs {
     slo_tpot: Option<Micros>,
     /// SLO attainment that a fleet has to reach, such as 0.95 or 95%, with --slo-ttft, --advise and
     /// --autoscale. Routers have it as `queue.target_share`. Default: 0.9.
-    #[arg(long, alias = "slo-share", value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE")]
     pub target_share: Option<TargetShare>,
     /// With --slo-ttft or --slo-tpot, don't search for the number of engines.
     #[arg(long, requires = "slo")]

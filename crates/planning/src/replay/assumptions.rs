@@ -157,7 +157,7 @@ impl Assumptions {
         if let Some(past) = &self.past {
             self.doubts.extend(past.doubts(has_targets));
         } else if fleet.of_trace.is_some() {
-            self.doubt("The replay wasn't checked against what happened, because the recording doesn't show that. Record again, with the command and routers of release 0.5.0 or later.");
+            self.doubt("The replay wasn't checked against what happened, because the recording doesn't show that. Record again.");
         }
         let is_confirmed = self.past.as_ref().is_some_and(Past::confirms_times);
         if !is_confirmed

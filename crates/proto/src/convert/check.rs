@@ -76,7 +76,6 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     check_name("router.router", &router.router)?;
     count("router.workers", router.workers.len(), limits::RESERVATIONS_MAX)?;
     for worker in &router.workers {
-        count("router.workers.harm", worker.harm.len(), limits::HARMS_MAX)?;
         count("router.workers.slack", worker.slack.len(), limits::SLACK_CLASSES_MAX)?;
         for slack in &worker.slack {
             count("router.workers.slack.harm", slack.harm.len(), limits::HARMS_MAX)?;

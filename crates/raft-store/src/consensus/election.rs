@@ -16,7 +16,7 @@ use rand::Rng;
 use tokio::task::JoinSet;
 
 use super::{Consensus, Inner, ReceiveError, RunState};
-use crate::network::{PeerFuture, TransportError};
+use crate::network::PeerFuture;
 use crate::types::{LogId, Peer, Vote};
 use crate::wire::{self, Envelope};
 
@@ -26,8 +26,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1500);
 const CHECK_EVERY: Duration = Duration::from_millis(2);
 /// Time limit of one message about an election.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
-/// How often the pause after a lost election doubles. Members of the first release have no pre-vote, so a node stands
-/// although it can't win. The node must then stay quiet until these members have caught up with the term.
+/// How often the pause after a lost election doubles. A node that stands again too soon would end its own election
+/// while slow disks still store the votes.
 const DOUBLINGS_MAX: u32 = 5;
 /// A log position that no log reaches.
 const NOWHERE: u64 = u64::MAX / 2;
@@ -176,14 +176,8 @@ impl Inner {
         while !electorate.is_majority(&granted)
             && let Some(reply) = replies.join_next().await
         {
-            let Ok((id, Ok(reply))) = reply else { continue };
-            let agrees = match reply {
-                Ok(reply) => wire::vote_reply(reply).is_ok_and(|reply| reply.vote_granted),
-                // A member of an older version has no such call, and decides on the vote request.
-                Err(TransportError::Unsupported) => true,
-                Err(TransportError::Unreachable(_) | TransportError::Rejected(_)) => false,
-            };
-            if agrees {
+            let Ok((id, Ok(Ok(reply)))) = reply else { continue };
+            if wire::vote_reply(reply).is_ok_and(|reply| reply.vote_granted) {
                 granted.insert(id);
             }
         }

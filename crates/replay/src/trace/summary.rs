@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use cairn_page::grouped;
 use serde::{Deserialize, Serialize};
 
 use super::{Trace, TraceModel, UsedFields};
@@ -132,19 +133,6 @@ impl fmt::Display for TraceSummary {
         }
         self.notes.iter().try_for_each(|note| write!(f, "\nnote: {note}"))
     }
-}
-
-/// A number with thousands separators.
-fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut out = String::with_capacity(digits.len() * 4 / 3);
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
 
 fn duration(seconds: f64) -> String {

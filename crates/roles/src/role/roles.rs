@@ -41,7 +41,6 @@ impl Role for IndexRole {
     fn remove_followed(saved: &mut toml::Table, _at_start: &toml::Table) {
         // The log has the members of a running cluster.
         saved.remove("initial_members");
-        saved.remove("peers");
     }
 
     fn validate(config: &Self::Config) -> anyhow::Result<()> {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
+use cairn_cli::output::shell_word;
 use cairn_net::security::read_valid_secret;
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -106,14 +107,6 @@ fn write_header(plan: &Plan, key: &str) -> anyhow::Result<NamedTempFile> {
 fn option(prefix: &str, file: Option<&Path>) -> String {
     let word = file.map(|file| shell_word(&file.display().to_string()));
     word.map_or_else(String::new, |word| format!(" {prefix}{word}"))
-}
-
-/// Quotes a text, if a shell would change or split it.
-fn shell_word(text: &str) -> String {
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+:".contains(c)) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// This program's path, as short as a shell in the current directory accepts.

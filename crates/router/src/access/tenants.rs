@@ -160,20 +160,10 @@ impl Tenants {
             ));
         };
         Ok((
-            hex(&hmac(&tenant.secret, client_salt.unwrap_or_default().as_bytes())),
+            hex::encode(hmac(&tenant.secret, client_salt.unwrap_or_default().as_bytes())),
             Some(Arc::clone(&tenant.config)),
         ))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
 }
 
 #[cfg(test)]

@@ -45,16 +45,7 @@ const WITHOUT_V1: [&str; 6] = [
 const API_ENDS: [&str; 4] = ["/completions", "/embeddings", "/responses", "/messages"];
 
 /// The router's own checks and metrics.
-pub(crate) const CHECKS: [&str; 8] = [
-    "/livez",
-    "/live",
-    "/readyz",
-    "/ready",
-    "/ping",
-    "/health",
-    "/health_generate",
-    "/metrics",
-];
+pub(crate) const CHECKS: [&str; 6] = ["/livez", "/readyz", "/ping", "/health", "/health_generate", "/metrics"];
 
 /// Further paths that engines serve by load, all with `POST`. They keep no state for their clients.
 const BY_LOAD: [&str; 31] = [

@@ -184,7 +184,7 @@ impl Listed {
             ranks: self.config.ranks.max(settings.ranks.len() as u32).min(IDS_PER_ENGINE),
             host: String::new(),
             role,
-            description: description.pack(role),
+            description: description.pack(),
             engine_block_size: BlockSize::DEFAULT.tokens(),
             capacity_blocks: settings.cache.capacity_tokens() / u64::from(BlockSize::DEFAULT.tokens()),
             max_num_seqs: settings.slots,

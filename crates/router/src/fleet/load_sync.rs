@@ -253,7 +253,6 @@ impl LoadSink for LoadSync {
                     {
                         self.cluster.rebuild();
                     }
-                    name_groups(&self.cluster.fleet(), &mut frame.deaths);
                     routing.handle_frame(now, &from_proto(frame));
                 }
                 Some(v1::soft_frame::Frame::Reused(_)) | None => {}
@@ -287,20 +286,6 @@ fn watch_pauses(routing: &Routing, fleet: &Fleet, rank: &Worker, report: &v1::Lo
     rank.engine.pauses.lock().on_reading(rank.spec.rank, reading);
 }
 
-/// Routers of earlier releases name the API server that has died, and not the server's group.
-fn name_groups(fleet: &Fleet, deaths: &mut [v1::Death]) {
-    if deaths.is_empty() {
-        return;
-    }
-    let ids = fleet
-        .workers()
-        .map(|(_, worker)| (worker.engine.tag, worker.engine_id()));
-    let ids: std::collections::HashMap<u64, u64> = ids.collect();
-    for death in deaths {
-        death.engine = ids.get(&death.engine).copied().unwrap_or(death.engine);
-    }
-}
-
 fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
     let turn = |turn: v1::Turn| cairn_routing::Turn {
         mark: BlockKey(turn.mark),
@@ -316,7 +301,6 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         lost_tokens: turn.lost_tokens,
         is_admitted: !turn.is_unadmitted,
         is_background: turn.is_background,
-        uses_tier: turn.uses_tier,
         phase: match (turn.has_ended, turn.has_returned) {
             (false, _) => Phase::Started,
             (true, false) => Phase::Ended,
@@ -361,7 +345,7 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
                 worker: WorkerId(w.worker),
                 requests: w.requests,
                 prefill_work: Work(w.prefill_tokens),
-                slack: slack::from_proto(w.harm, w.slack),
+                slack: w.slack.into_iter().map(slack::from_proto).collect(),
                 waiting: w.waiting,
                 extra_sequences: w.extra_sequences,
                 prefill_tokens: PromptTokens(w.waiting_tokens),
@@ -400,7 +384,6 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         prefill_us: small(turn.prefill_us),
         lost_us: small(turn.lost_us),
         waited_ms: small(turn.waited.0 / 1_000),
-        uses_tier: turn.uses_tier,
         has_ended: turn.phase != Phase::Started,
         has_returned: turn.phase == Phase::Returned,
         lost_tokens: turn.lost_tokens,
@@ -450,7 +433,6 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
                 worker: w.worker.0,
                 requests: w.requests,
                 prefill_tokens: w.prefill_work.0,
-                harm: slack::total_harm(&w.slack),
                 slack: w.slack.iter().map(slack::to_proto).collect(),
                 waiting: w.waiting,
                 extra_sequences: w.extra_sequences,

@@ -408,8 +408,8 @@ pub(crate) fn answer(
     }
     match path {
         _ if route == Route::Own => models::serve(&front.proxy.preparer, path, headers, approvers),
-        "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
-        "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
+        "/livez" => response::own(StatusCode::OK, TEXT, "live\n"),
+        "/readyz" | "/ping" | "/health" | "/health_generate" => {
             let readiness = match uri.query() {
                 Some(cairn_telemetry::WITHOUT_ENGINES) => ready_without_engines(&front.admission, &front.cluster),
                 Some(_) | None => ready(&front.proxy.preparer.config, &front.admission, &front.cluster),

@@ -5,6 +5,9 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::fs::Permissions;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -391,11 +394,14 @@ fn store(cache: &Path, repository: &Repository, commit: &str, files: &Files) -> 
             return Ok(());
         }
         std::fs::create_dir_all(path.parent().unwrap_or(&root))?;
-        let temporary = root.join(format!("{:016x}.incomplete", rand::random::<u64>()));
-        let written = std::fs::write(&temporary, bytes).and_then(|()| std::fs::File::open(&temporary)?.sync_all());
-        written
-            .and_then(|()| std::fs::rename(&temporary, path))
-            .inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+        // Engines of other users may share the cache, so only the umask limits the mode.
+        let mut draft = tempfile::Builder::new()
+            .suffix(".incomplete")
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(&root)?;
+        draft.write_all(bytes)?;
+        draft.as_file().sync_all()?;
+        draft.persist(path).map(drop).map_err(|failed| failed.error)
     };
     let dir = root.join("snapshots").join(commit);
     for absent in &files.absent {

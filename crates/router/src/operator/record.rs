@@ -129,10 +129,9 @@ async fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiEr
 /// Replaces all hashes that follow from content alone. Blocks without a key get ids that no other prompt has.
 fn apply_key(arrival: &mut Arrival, key: &SipHasher24, block_size: u32) {
     arrival.session = arrival.session.map(|session| keyed(key, session, 0));
-    if let Some(sender) = &mut arrival.sender {
-        sender.tenant = keyed(key, sender.tenant, 0);
-        sender.adapter = sender.adapter.map(|adapter| keyed(key, adapter, 0));
-    }
+    let sender = &mut arrival.sender;
+    sender.tenant = keyed(key, sender.tenant, 0);
+    sender.adapter = sender.adapter.map(|adapter| keyed(key, adapter, 0));
     for prompt in &mut arrival.prompts {
         prompt.ids.resize((prompt.tokens / block_size) as usize, rand::random());
         for (position, id) in prompt.ids.iter_mut().enumerate() {

@@ -86,7 +86,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut ClientBody) -> Result<
         decoding: decoding(operator, &pool),
         needed_by_role: demand::of(operator, &pool.name).engines_by_role(),
         routers: (operator.cluster.view().state() == ViewState::Current).then_some(routers),
-        changes: Some(findings::switch::changes(operator, &pool)),
+        changes: findings::switch::changes(operator, &pool),
     };
     // A full buffer takes too long for a thread that also carries requests.
     let writing = tokio::task::spawn_blocking(move || serde_json::to_string(&page).expect("a page has no maps"));

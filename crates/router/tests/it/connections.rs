@@ -26,7 +26,7 @@ async fn idle_connection_outlives_those_of_load_balancers() {
     assert_eq!(read(first).await.status, 200);
     // A timeout that ignores the setting would close the older connection first.
     let mut closed = connect(short.addr).await;
-    read(closed.send_request(get("/live")).await.unwrap()).await;
+    read(closed.send_request(get("/livez")).await.unwrap()).await;
     eventually("the short timeout", async || closed.is_closed()).await;
     let second = kept.send_request(post("/v1/completions", WHOLE)).await;
     assert_eq!(second.expect("the connection is open").status(), 200);

@@ -53,7 +53,7 @@ async fn missing_engine_key_is_named() {
     engine.state.lock().api_key = Some("engine-key".into());
     let running = cairn_router::start(config(&[&engine])).await.unwrap();
     eventually("the setting in the reason", async || {
-        let ready = send(running.addr, get("/ready")).await;
+        let ready = send(running.addr, get("/readyz")).await;
         assert_eq!(ready.status, 503);
         ready.body.contains("engine_api_key_file").then_some(()).ok_or(ready)
     })

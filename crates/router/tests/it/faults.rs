@@ -269,8 +269,8 @@ async fn drain_finishes_streams_and_rejects_new_requests() {
     }
     assert_eq!(scrape(at, "cairn_router_ready").await, 1.0);
     let stopping = tokio::spawn(router.stop());
-    eventually("the drain", async || send(at, get("/ready")).await.status == 503).await;
-    ok(at, get("/live")).await;
+    eventually("the drain", async || send(at, get("/readyz")).await.status == 503).await;
+    ok(at, get("/livez")).await;
     assert_eq!(scrape(at, "cairn_router_ready").await, 0.0);
     let response = send(at, post("/v1/completions", WHOLE)).await;
     response.assert_error(503, "draining");

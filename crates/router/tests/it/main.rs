@@ -57,7 +57,7 @@ pub async fn router(mut config: Config) -> Running {
         config.metrics_listen = "127.0.0.1:0".into();
     }
     let running = cairn_router::start(config).await.unwrap();
-    let ready = async || send(running.addr, get("/ready")).await.status == 200;
+    let ready = async || send(running.addr, get("/readyz")).await.status == 200;
     eventually("the router to be ready", ready).await;
     running
 }

@@ -164,7 +164,7 @@ async fn refused_request_is_listed_without_a_decision() {
     let router = trusting(&engine, |config| config.queue.wait_for_engine_ms = 60_000).await;
     engine.kill();
     eventually("no engine", async || {
-        send(router.addr, get("/ready")).await.status != 200
+        send(router.addr, get("/readyz")).await.status != 200
     })
     .await;
     let request = post("/v1/completions", STREAMED)

@@ -62,8 +62,6 @@ pub struct Turn {
     pub is_admitted: bool,
     /// See [`crate::Claim::is_background`].
     pub is_background: bool,
-    /// Whether the request loads blocks from outside of the GPU. Only routers up to 0.3.0 read this.
-    pub uses_tier: bool,
     /// Whether the request has ended before the worker had computed the prompt.
     pub is_uncomputed: bool,
     /// The kind of event. Only a start needs more than the mark and the worker.
@@ -86,7 +84,6 @@ impl Turn {
             waited: Micros(0),
             is_admitted: true,
             is_background: false,
-            uses_tier: false,
             is_uncomputed: false,
             phase,
         }

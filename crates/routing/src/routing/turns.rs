@@ -67,7 +67,6 @@ impl Routing {
             waited: dispatch.map_or(Micros(0), |dispatch| now.since(dispatch.arrived)),
             is_admitted: dispatch.is_none_or(|dispatch| dispatch.is_admitted),
             is_background: dispatch.is_some_and(|dispatch| dispatch.claim.is_background()),
-            uses_tier: terms.fetch_us > 0,
             is_uncomputed: false,
             phase: Phase::Started,
         };

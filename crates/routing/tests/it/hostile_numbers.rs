@@ -65,7 +65,6 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             waited: Micros(u64::MAX),
             is_admitted: false,
             is_background: false,
-            uses_tier: true,
             is_uncomputed: number == 2,
             phase,
         };

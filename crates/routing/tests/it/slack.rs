@@ -86,7 +86,7 @@ fn long_prompt_pauses_many_old_responses_rather_than_few_young_ones() {
         frame.router = RouterName("first".to_owned());
         other.handle_frame(ms(10_000), &frame);
         assert_eq!(chosen(&mut other, 10_000), 0);
-        // An earlier release sends only the load.
+        // The load alone gives the other choice.
         frame.workers.iter_mut().for_each(|load| load.slack.clear());
         frame.n += 1;
         other.handle_frame(ms(10_000), &frame);

@@ -21,15 +21,14 @@ impl v1::ingest_server::Ingest for Service {
         let delay = self.world.lock().register_delay;
         tokio::time::sleep(delay).await;
         let (mut world, recorded) = (self.world.lock(), spec.clone());
-        let drains = !world.ignores_leaving;
-        if let Some(undrain) = world.state.registry().undrain_for(&spec).filter(|_| drains) {
+        if let Some(undrain) = world.state.registry().undrain_for(&spec) {
             world.apply(&undrain);
         }
         let Reply::Register(outcome) = world.apply(&Command::RegisterSource { spec, resume }) else {
             return Err(Status::internal("unexpected reply to a registration"));
         };
         if let RegisterOutcome::Registered { resumed, worker, .. } = outcome {
-            if let Some(drain) = world.state.registry().drain_for(worker).filter(|_| drains) {
+            if let Some(drain) = world.state.registry().drain_for(worker) {
                 world.apply(&drain);
             }
             world.registrations.push((recorded, resume, resumed));
@@ -89,13 +88,12 @@ impl v1::ingest_server::Ingest for Service {
 
     async fn remove(&self, request: Request<v1::RemoveRequest>) -> Result<Response<v1::RemoveReply>, Status> {
         let (request, mut world) = (request.into_inner(), self.world.lock());
-        let drains = !world.ignores_leaving;
         let mut removed = vec![(SourceId(request.source), Incarnation(request.incarnation))];
         if !request.agent.is_empty() {
             let registry = world.state.registry();
             let own = registry.sources.iter().filter(|(_, source)| {
                 let url = &registry.workers[&source.worker].spec.engine_url;
-                let is_kept = request.keep_engines.contains(url) || (drains && request.keep_leaving.contains(url));
+                let is_kept = request.keep_engines.contains(url) || request.keep_leaving.contains(url);
                 source.agent == request.agent && !is_kept
             });
             removed = own.map(|(id, source)| (*id, source.incarnation)).collect();
@@ -103,7 +101,7 @@ impl v1::ingest_server::Ingest for Service {
         for (source, incarnation) in removed {
             world.apply(&Command::RemoveSource { source, incarnation });
         }
-        Ok(Response::new(v1::RemoveReply { drains }))
+        Ok(Response::new(v1::RemoveReply { drains: true }))
     }
 }
 

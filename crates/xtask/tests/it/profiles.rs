@@ -1,6 +1,6 @@
 //! Tests the build profiles of the workspace.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 #[test]
 fn release_optimises_every_crate() {
@@ -10,7 +10,6 @@ fn release_optimises_every_crate() {
     for (name, settings) in release["package"].as_object().into_iter().flatten() {
         assert!(settings.get("opt-level").is_none_or(|level| level == 3), "{name}");
     }
-    assert_eq!(manifest["profile"]["dist"], json!({"inherits": "release"}));
 
     let config: Value = toml::from_str(include_str!("../../../../.cargo/config.toml")).unwrap();
     assert!(config["profile"].is_null(), "it would override the manifest");

@@ -68,11 +68,11 @@ fn router_ports_require_client_certificates_if_configured() {
     let _router = RoleProcess::start(at, "router", "router", &config);
     let (right, wrong) = (token("operator", "old"), token("router", "old"));
     for (port, with_certificate, path, token, expected) in [
-        (port, false, "/live", &right, ""),
-        (port, true, "/live", &wrong, "HTTP/1.1 200"),
+        (port, false, "/livez", &right, ""),
+        (port, true, "/livez", &wrong, "HTTP/1.1 200"),
         (port, true, "/cairn/status", &wrong, "HTTP/1.1 401"),
         (port, true, "/cairn/status", &right, "HTTP/1.1 200"),
-        (metrics_port, false, "/live", &wrong, "HTTP/1.1 200"),
+        (metrics_port, false, "/livez", &wrong, "HTTP/1.1 200"),
         (metrics_port, false, "/metrics", &right, "HTTP/1.1 401"),
         (metrics_port, true, "/metrics", &wrong, "HTTP/1.1 401"),
         (metrics_port, true, "/metrics", &right, "HTTP/1.1 200"),

@@ -57,8 +57,8 @@ fn hangup_ends_no_role() {
     }
     for url in [
         format!("{url}/health"),
-        format!("{agent_url}/live"),
-        format!("{router_url}/live"),
+        format!("{agent_url}/livez"),
+        format!("{router_url}/livez"),
     ] {
         assert_eq!(get(&url).0, 200, "{url}");
     }

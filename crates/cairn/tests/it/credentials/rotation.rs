@@ -87,7 +87,7 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
     let router_metrics = format!("{router}/metrics");
     eventually_blocking("the worker is exact and the router has it", || {
         let exact = metric(&get(&agent_metrics).1, "cairn_agent_exact") > 0.0;
-        exact && get(&format!("{router}/ready")).0 == 200
+        exact && get(&format!("{router}/readyz")).0 == 200
     });
     let disconnections = || {
         let page = get(&router_metrics).1;

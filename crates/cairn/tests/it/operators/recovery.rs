@@ -31,7 +31,7 @@ fn working_cluster_is_not_replaced_and_removed_nodes_are_shown() {
         status["leader"] != 0 && members.len() == 3 && members.iter().all(|member| member["role"] != "unreachable")
     };
     let file = |id: usize| at.join(format!("{}.toml", name(id))).display().to_string();
-    let recover = |id: usize| run_error(&["members", "recover-alone", "--config", &file(id)]);
+    let recover = |id: usize| run_error(&["members", "force-new-cluster", "--config", &file(id)]);
 
     let (first, second, third) = (start(1), start(2), start(3));
     eventually_blocking("all three nodes are members", || is_complete(&status(1)));

@@ -113,7 +113,6 @@ fn prometheus(age_s: &'static str) -> String {
                 ("engine_queried_tokens", "10100"),
                 ("engine_cached_tokens", "6300"),
             ];
-            // Routers up to 0.8.0 have no other counters.
             let known = values.iter().find(|(name, _)| head.contains(name));
             let rows =
                 Vec::from_iter(known.map(|(_, value)| json!({"metric": {"pool": "llama"}, "value": [1.5, value]})));

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::routers::probe;
-use super::{AccessArgs, is_not_found, tls_access};
+use super::{AccessArgs, tls_access};
 use crate::inspect::IndexAccess;
 
 /// A router that hangs delays a command by this time.
@@ -93,8 +93,7 @@ impl Routers {
                 Ok(identity) if identity.has_index => {
                     has_list |= identity.routers.is_some();
                     let others = identity.routers.unwrap_or_else(|| {
-                        all.doubts
-                            .push(format!("{url} has lost the index, or has release 0.8.0 or earlier"));
+                        all.doubts.push(format!("{url} has lost the index"));
                         Vec::new()
                     });
                     // The user's URL may be that of a load balancer.
@@ -232,22 +231,9 @@ async fn get(access: &AccessArgs, router: &str, path: &str) -> anyhow::Result<Va
 }
 
 async fn identify(access: &AccessArgs, url: &str) -> anyhow::Result<Identity> {
-    let identifying = async {
-        match get(access, url, "routers").await {
-            Err(error) if is_not_found(&error) => {}
-            page => return serde_json::from_value(page?).context("its list of routers has an unknown format"),
-        }
-        // Routers up to 0.8.0 know only their own names.
-        let status = get(access, url, "status").await?;
-        Ok(Identity {
-            router: status["router"].as_str().context("its status has no name")?.to_owned(),
-            url: None,
-            has_index: status["view"]["state"] != "absent",
-            routers: None,
-        })
-    };
-    let identity = tokio::time::timeout(IDENTIFY_TIMEOUT, identifying).await;
-    identity.context("it doesn't respond in time")?
+    let page = tokio::time::timeout(IDENTIFY_TIMEOUT, get(access, url, "routers")).await;
+    let page = page.context("it doesn't respond in time")??;
+    serde_json::from_value(page).context("its list of routers has an unknown format")
 }
 
 /// Checks that the router with this `name` is at the `url` that the server at `source` has named.

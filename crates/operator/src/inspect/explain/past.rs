@@ -20,7 +20,7 @@ pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Res
     let mut routers = Routers::find(access, &router.router).await?;
     let id = match id {
         Some(id) => Some(id.to_owned()),
-        None => latest_id(&mut routers, access).await,
+        None => latest_id(&mut routers, access).await?,
     };
     let query = match &id {
         Some(id) => format!(
@@ -38,7 +38,7 @@ pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Res
             routers.coverage()
         );
     }
-    // Routers up to 0.8.0 don't say which decisions are attempts of one request, so all of theirs are listed.
+    // Each attempt of a request is a decision, but the request is listed once.
     let mut seen = Vec::new();
     found.retain(|one| {
         let first_attempt = &one["request"]["attempts"][0];
@@ -57,10 +57,10 @@ pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Res
     Ok(newest)
 }
 
-/// In a large pool, a list without an id has only some of the decisions. Old routers have no summaries.
-async fn latest_id(routers: &mut Routers, access: &AccessArgs) -> Option<String> {
-    let pages = routers.read(access, "decisions?limit=1&summary=true").await.ok()?;
-    Some(plain(&newest_first(&pages).first()?["trace_id"]))
+/// In a large pool, a list without an id has only some of the decisions.
+async fn latest_id(routers: &mut Routers, access: &AccessArgs) -> anyhow::Result<Option<String>> {
+    let pages = routers.read(access, "decisions?limit=1&summary=true").await?;
+    Ok(newest_first(&pages).first().map(|latest| plain(&latest["trace_id"])))
 }
 
 fn newest_first(pages: &[(String, Value)]) -> Vec<Value> {

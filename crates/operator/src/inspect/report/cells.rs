@@ -10,14 +10,7 @@ pub(super) fn or_dash(name: &str) -> String {
 
 /// A number with separated thousands.
 pub(super) fn count(number: f64) -> String {
-    let digits = format!("{:.0}", number.abs());
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
+    let text = cairn_page::grouped(number.abs().round() as u64);
     if number <= -0.5 { format!("-{text}") } else { text }
 }
 

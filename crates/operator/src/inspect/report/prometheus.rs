@@ -22,7 +22,7 @@ const OF_ACCOUNTS: [Field<Account>; 7] = [
     ("assumed_saved_tokens_total", |account| &mut account.assumed_tokens),
     ("saved_prefill_seconds_total", |account| &mut account.saved_seconds),
     ("spent_prefill_seconds_total", |account| &mut account.prefill_seconds),
-    ("output_tokens_total", |account| account.output_tokens.insert(0.0)),
+    ("output_tokens_total", |account| &mut account.output_tokens),
 ];
 
 const OF_CAUSES: [Field<Computed>; 2] = [
@@ -70,12 +70,9 @@ impl Prometheus<'_> {
             let computed = (computed.tokens >= 0.5).then_some(Computed { cause, ..computed });
             accounts.entry([pool, tenant]).or_default().computed.extend(computed);
         }
-        // A series appears with its first token.
-        let counts_output = accounts.values().any(|account| account.output_tokens.is_some());
         let accounts = accounts.into_iter().map(|([pool, tenant], account)| Account {
             pool,
             tenant,
-            output_tokens: account.output_tokens.or(counts_output.then_some(0.0)),
             ..account
         });
         // Every router counts all engines.
@@ -132,7 +129,7 @@ impl Prometheus<'_> {
     /// The rows by one label and by class, with the buckets of these histograms.
     async fn table(&self, label: &str, ttft: &str, tpot: Option<&str>) -> anyhow::Result<Table> {
         let mut rows = self.rows("sum", [label, "class"], &OF_TRAFFIC).await?;
-        // Routers up to 0.8.0 count only the outcomes.
+        // A series stays after its last request.
         rows.retain(|_, row| row.requests > 0.0);
         let mut ttft = self.buckets(label, ttft).await?;
         let mut tpot = match tpot {

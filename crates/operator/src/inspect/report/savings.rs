@@ -34,8 +34,7 @@ pub(super) struct Account {
     pub assumed_tokens: f64,
     pub saved_seconds: f64,
     pub prefill_seconds: f64,
-    /// Routers up to 0.8.0 count neither this nor the later fields.
-    pub output_tokens: Option<f64>,
+    pub output_tokens: f64,
     pub saved_tokens_by_tier: BTreeMap<String, f64>,
     pub computed: Vec<Computed>,
 }
@@ -91,10 +90,7 @@ impl Account {
         self.assumed_tokens += other.assumed_tokens;
         self.saved_seconds += other.saved_seconds;
         self.prefill_seconds += other.prefill_seconds;
-        self.output_tokens = self
-            .output_tokens
-            .zip(other.output_tokens)
-            .map(|(own, more)| own + more);
+        self.output_tokens += other.output_tokens;
         for (tier, tokens) in &other.saved_tokens_by_tier {
             *self.saved_tokens_by_tier.entry(tier.clone()).or_default() += tokens;
         }
@@ -116,6 +112,7 @@ impl Account {
             share(self.saved_tokens, self.prompt_tokens),
             duration(self.saved_seconds),
             duration(self.prefill_seconds),
+            count(self.output_tokens),
         ]
     }
 }
@@ -133,7 +130,7 @@ impl Savings {
         }
     }
 
-    /// The tiers of each pool for which any router has counted them. What other routers have saved is `unknown`.
+    /// The tiers of each pool that has any. Saved tokens without a tier are `unknown`.
     pub(super) fn tiers(&self, of_pools: &BTreeMap<String, BTreeMap<String, f64>>) -> Vec<Tiers> {
         let pools = sums(self.accounts.iter().cloned(), |account| account.pool.clone());
         let tiers = pools.into_iter().filter_map(|pool| {
@@ -181,6 +178,7 @@ impl Savings {
             "SAVED",
             "SAVED PREFILL",
             "SPENT PREFILL",
+            "OUTPUT TOKENS",
         ])];
         let mut total = Account {
             pool: "all".to_owned(),
@@ -192,12 +190,6 @@ impl Savings {
         }
         if self.accounts.len() > 1 {
             rows.push(total.row());
-        }
-        let outputs = self.accounts.iter().map(|account| account.output_tokens);
-        if let Some(outputs) = outputs.collect::<Option<Vec<f64>>>() {
-            let cells = outputs.iter().copied().chain([outputs.iter().sum()]).map(count);
-            let column = std::iter::once("OUTPUT TOKENS".to_owned()).chain(cells);
-            rows.iter_mut().zip(column).for_each(|(row, cell)| row.push(cell));
         }
         output::table(&rows);
         if self.accounts.is_empty() {
@@ -226,13 +218,6 @@ impl Savings {
         for account in self.accounts.iter().filter(|account| !account.computed.is_empty()) {
             let mut causes = account.computed.clone();
             causes.sort_by(|a, b| b.tokens.total_cmp(&a.tokens));
-            let uncounted = Computed {
-                text: "not counted by a router of an earlier release".to_owned(),
-                tokens: account.prompt_tokens - account.saved_tokens - causes.iter().map(|one| one.tokens).sum::<f64>(),
-                seconds: (account.prefill_seconds - causes.iter().map(|one| one.seconds).sum::<f64>()).max(0.0),
-                ..Computed::default()
-            };
-            causes.extend((account.output_tokens.is_none() && uncounted.tokens >= 1.0).then_some(uncounted));
             for cause in causes {
                 let text = if cause.text.is_empty() { cause.cause } else { cause.text };
                 let remedy = format!("{text}: {}", cause.remedy);
@@ -357,14 +342,10 @@ mod tests {
     }
 
     #[test]
-    fn what_an_old_router_does_not_count_is_unknown() {
+    fn accounts_of_two_routers_are_added() {
         let savings = sum(&[with_tier(), with_tier()], 0);
         let account = &savings.accounts[0];
-        assert_eq!((account.output_tokens, account.computed[0].tokens), (Some(14.0), 10.0));
-        let savings = sum(&[with_tier(), json!({"saved_tokens": 100, "saved_seconds": 10})], 0);
-        let tiers = &savings.tiers(&BTreeMap::new())[0];
-        assert_eq!((tiers.saved_tokens["unknown"], tiers.tier_seconds), (100.0, 6.0));
-        assert_eq!(savings.accounts[0].output_tokens, None);
-        assert!(sum(&[json!({"saved_tokens": 1})], 0).tiers(&BTreeMap::new()).is_empty());
+        assert_eq!((account.output_tokens, account.computed[0].tokens), (14.0, 10.0));
+        assert_eq!(savings.tiers(&BTreeMap::new())[0].tier_seconds, 12.0);
     }
 }

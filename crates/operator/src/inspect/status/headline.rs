@@ -53,7 +53,7 @@ fn verdict(status: &StatusReply) -> String {
     let lacking = listed(unserved.iter().map(|pool| pool.pool.as_str()).collect());
     match (served.is_empty(), unserved.is_empty()) {
         (true, true) => "No router has reported a model in the last seconds. The fleet serves nothing, unless its routers have just \
-                         started, can't reach this index, or are older than 0.7.0."
+                         started, or can't reach this index."
             .to_owned(),
         (true, false) => format!("The fleet isn't serving: no engine can take requests for {lacking}."),
         (false, false) => {

@@ -7,7 +7,7 @@ use cairn_cli::output;
 use cairn_proto::v1::StatusReply;
 use serde::{Deserialize, Serialize};
 
-use crate::inspect::access::{AccessArgs, Routers, is_not_found};
+use crate::inspect::access::{AccessArgs, Routers};
 
 /// The revisions that have run side by side in the last hour.
 #[derive(Default, Serialize)]
@@ -52,13 +52,7 @@ impl Comparison {
     }
 
     async fn of_routers(routers: &mut Routers, access: &AccessArgs) -> anyhow::Result<Self> {
-        let pages = routers
-            .read(access, "revisions")
-            .await
-            .map_err(|error| match is_not_found(&error) {
-                true => anyhow::anyhow!("the routers have release 0.8.0 or earlier"),
-                false => error,
-            })?;
+        let pages = routers.read(access, "revisions").await?;
         let missing = routers.missing.iter();
         let missing = missing.map(|router| format!("the router {} is missing ({})", router.place(), router.cause));
         let doubts = routers.doubts.iter();

@@ -202,12 +202,7 @@ impl Screen {
     }
 
     fn draw_queue(&mut self, frame: &mut Frame<'_>, area: Rect) {
-        let [pools, waiting] = match &self.update.queue {
-            Ok(queue) => queue.tables(),
-            Err(error) => {
-                return frame.render_widget(Paragraph::new(error.to_string()).wrap(Wrap { trim: true }), area);
-            }
-        };
+        let [pools, waiting] = self.update.queue.tables();
         let height = u16::try_from(pools.len() + 1).unwrap_or(u16::MAX).min(area.height / 2);
         let [above, below] = Layout::vertical([Constraint::Length(height), Constraint::Min(2)]).areas(area);
         frame.render_widget(text_table(pools), above);

@@ -4,6 +4,7 @@
 //! pressure, are extrapolated.
 
 use cairn_cli::output::counted;
+use cairn_cli::output::shell_word;
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::{Model, Options, Scenario};
 use serde::Serialize;
@@ -13,7 +14,6 @@ use crate::replay::choice::Kind;
 use crate::replay::document::Part;
 use crate::replay::fleet::{Fleet, PASS_THROUGH};
 use crate::replay::need::Need;
-use crate::replay::settings::quoted;
 
 /// A fleet is far smaller if it lacks at least a fifth of the engines. Each engine then has at least a quarter more load.
 const FAR_SMALLER_PARTS: u32 = 5;
@@ -107,7 +107,11 @@ impl LiveFleet {
         command.extend(choice.options.slo_ttft.map(|slo| format!(" --slo-ttft {}", time(slo))));
         command.extend(choice.options.slo_tpot.map(|slo| format!(" --slo-tpot {}", time(slo))));
         command.extend(expected.map(|point| format!(" --forecast {}", point.percent().replace(' ', ""))));
-        command.extend(self.model.as_deref().map(|name| format!(" --pool {}", quoted(name))));
+        command.extend(
+            self.model
+                .as_deref()
+                .map(|name| format!(" --pool {}", shell_word(name))),
+        );
         let sentences = [
             (!self.is_recorded).then(|| "Put Cairn's routers in front of the engines (docs/switching.md).".to_owned()),
             Some(format!("Keep all {} engines, and the present routing.", self.engines)),

@@ -13,6 +13,8 @@ const APPEND: u8 = 1;
 const VOTE: u8 = 2;
 const SNAPSHOT: u8 = 3;
 const STATUS: u8 = 4;
+const PRE_VOTE: u8 = 5;
+const TAKE_OVER: u8 = 6;
 
 /// One connection per message.
 pub struct Sockets;
@@ -62,6 +64,16 @@ impl PeerTransport for Sockets {
         Box::pin(async move { call(&address, VOTE, &payload).await.map_err(unreachable) })
     }
 
+    fn pre_vote(&self, peer: &Peer, payload: Bytes, _timeout: Duration) -> PeerFuture {
+        let address = peer.address.clone();
+        Box::pin(async move { call(&address, PRE_VOTE, &payload).await.map_err(unreachable) })
+    }
+
+    fn take_over(&self, peer: &Peer, payload: Bytes, _timeout: Duration) -> PeerFuture {
+        let address = peer.address.clone();
+        Box::pin(async move { call(&address, TAKE_OVER, &payload).await.map_err(unreachable) })
+    }
+
     fn snapshot(&self, peer: &Peer, chunks: ChunkReceiver) -> PeerFuture {
         let address = peer.address.clone();
         Box::pin(async move { send_snapshot(&address, chunks).await.map_err(unreachable) })
@@ -80,6 +92,8 @@ async fn reply(member: &Consensus, mut stream: UnixStream) -> io::Result<()> {
     let reply = match kind {
         APPEND => member.receive_append(first).await,
         VOTE => member.receive_vote(first).await,
+        PRE_VOTE => member.receive_pre_vote(first).await,
+        TAKE_OVER => member.receive_take_over(first).await,
         SNAPSHOT => {
             let (sender, chunks) = tokio::sync::mpsc::channel(1);
             let receiving = tokio::spawn({

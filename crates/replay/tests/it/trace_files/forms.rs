@@ -47,6 +47,14 @@ fn zip_with(name: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn utf16_without_a_byte_order_mark_is_rejected() {
+    for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+        let error = open(&utf16(MOONCAKE, unit)[2..]).map(|trace| rows(&trace)).unwrap_err();
+        assert!(format!("{error:?}").contains("save it as UTF-8"), "{error:?}");
+    }
+}
+
+#[test]
 fn encodings_and_line_ends_dont_matter() {
     for clean in [AZURE_2024, BURST_GPT_SESSIONS, MOONCAKE, OPENAI_LOG, VLLM_PROMPTS] {
         assert_same("byte order mark", format!("\u{feff}{clean}").as_bytes(), clean);

@@ -17,7 +17,7 @@ pub(super) async fn run(feed_node: impl Fn() -> String, members: &IndexMembers, 
             client = credentials.client_channel(&node).ok().map(DiscoveryClient::new);
         }
         let Some(client) = &mut client else { continue };
-        // The feed detects a failed node. Nodes up to release 0.6.0 lack this call.
+        // The feed detects a failed node.
         if let Ok(Ok(reply)) = timeout(IndexMembers::SYNC_INTERVAL, client.addresses(AddressesRequest {})).await {
             match members.learn(&node, &reply.into_inner().addresses).await {
                 Ok(()) => ConfigWarning::withdraw("index"),

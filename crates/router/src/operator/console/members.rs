@@ -52,9 +52,6 @@ async fn read(operator: &Operator) -> Result<Vec<v1::Member>, String> {
         let mut client: FeedClient<AuthChannel> = FeedClient::new(channel);
         match tokio::time::timeout(TIMEOUT, client.members(v1::MembersRequest {})).await {
             Ok(Ok(reply)) => return Ok(reply.into_inner().members),
-            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-                problem = format!("index node {node} has an older release, which doesn't send its members to routers");
-            }
             Ok(Err(status)) => problem = format!("index node {node}: {}", status.message()),
             Err(_) => problem = format!("index node {node} didn't reply within {} s", TIMEOUT.as_secs()),
         }

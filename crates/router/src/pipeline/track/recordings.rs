@@ -205,7 +205,7 @@ impl Followed {
                     is_exact: request.degraded.is_none(),
                     has_several_answers,
                     choices: request.choices,
-                    sender: Some(sender),
+                    sender,
                 });
             }
             self.arrived.push((Arc::downgrade(&recording), fits.then_some(stamp)));

@@ -42,13 +42,13 @@ pub struct RemoteReservation {
     pub prefill_work: Work,
     /// KV memory of running requests.
     pub decode_tokens: u64,
-    /// Requests that don't run yet. Routers up to 0.3.0 send 0 for this and the following fields.
+    /// Requests that don't run yet.
     pub waiting: u32,
-    /// See [`Reserved::extra_sequences`]. Routers up to 0.5.0 send 0.
+    /// See [`Reserved::extra_sequences`].
     pub extra_sequences: u32,
     /// All prompt tokens of the waiting requests.
     pub prefill_tokens: PromptTokens,
-    /// The part of `prefill_tokens` that is computed already. Routers up to 0.8.0 send 0.
+    /// The part of `prefill_tokens` that is computed already.
     pub done_tokens: PromptTokens,
     /// Prefill work that was sent since the router's previous frame.
     pub sent_work: Work,
@@ -126,7 +126,7 @@ pub struct RouterFrame {
     pub queues: Vec<PoolQueue>,
     /// The drains that a caller awaits at the sender.
     pub hand_overs: Vec<crate::HandOver>,
-    /// The sender's requests by pool and priority class. Routers up to 0.7.0 send none.
+    /// The sender's requests by pool and priority class.
     pub classes: Vec<crate::ClassLoad>,
 }
 
@@ -285,18 +285,11 @@ impl RemoteRouters {
                 waiting,
                 extra_sequences: entry.extra_sequences.min(waiting.saturating_sub(1)),
                 transferring: if has_prefills { 0 } else { idle },
-                prefill_tokens: match entry.waiting {
-                    // Routers up to 0.3.0 send only the work.
-                    0 => PromptTokens(entry.prefill_work.0.min(TOKENS_MAX)),
-                    _ => entry.prefill_tokens.min(PromptTokens(TOKENS_MAX)),
-                },
+                prefill_tokens: entry.prefill_tokens.min(PromptTokens(TOKENS_MAX)),
                 prefill_work: entry.prefill_work.min(Work(TOKENS_MAX)),
                 media_prefills: 0,
                 decode_tokens: entry.decode_tokens.min(TOKENS_MAX),
-                context_tokens: match entry.waiting > 0 || entry.context_tokens > 0 {
-                    true => entry.context_tokens.min(TOKENS_MAX),
-                    false => entry.decode_tokens.min(TOKENS_MAX),
-                },
+                context_tokens: entry.context_tokens.min(TOKENS_MAX),
                 coming_tokens: entry.coming_tokens.min(TOKENS_MAX),
             };
             loads.push((slot, load, entry.done_tokens.min(load.prefill_tokens), &entry.slack));
