@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 # Tests with these markers run only with --soak.
-SOAK_MARKERS = "soak", "figures", "old_release"
+SOAK_MARKERS = "soak", "figures"
 # The tests in these files download something, so they keep the caller's proxies.
 DOWNLOADING = "test_lint.py", "test_continuation.py", "test_hub_models.py", "test_litellm.py", "test_media_names.py"
 

@@ -23,11 +23,6 @@ def bed(today):
 
 
 @pytest.fixture
-def queue_bed(today):
-    return today
-
-
-@pytest.fixture
 def released(tmp_path):
     """Starts roles of the last release, for a mixed cluster."""
     if not os.environ.get("CAIRN_RELEASES"):

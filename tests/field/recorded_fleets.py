@@ -86,7 +86,8 @@ def start_cluster(bed: Testbed, fleets: dict[str, tuple[Layout, int]], count: in
     bed.agent(index, followed, poll={"load_interval_ms": 1_000, "checkpoint_interval_ms": 60_000, "audit_interval_ms": 60_000})
     pools = [{"name": model, "policy": layout.policy} for model, (layout, _) in fleets.items()]
     queue = {"target_ttft_ms": TTFT_MS, "target_tpot_ms": TPOT_MS}
-    routers = [bed.router_of(index, engines, check_interval_ms=5_000, pool=pools, queue=queue, learn_speeds=True) for _ in range(count)]
+    of_routers = {"health_check_interval_ms": 5_000, "pool": pools, "queue": queue, "learn_speeds": True}
+    routers = [bed.router_of(index, engines, **of_routers) for _ in range(count)]
     wait_until("the routers know all ranks", lambda: all(len(router.status()["workers"]) == ranks for router in routers))
     return routers
 

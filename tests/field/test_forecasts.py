@@ -18,6 +18,7 @@ ATTAINMENT_MIN, ATTAINMENT_MAX = 60, 95
 
 
 @pytest.mark.soak
+@pytest.mark.part("forecasts")
 def test_past_is_explained_and_one_more_engine_predicted(today):
     fleets = {name + suffix: (layout, further) for name, layout in LAYOUTS.items() for further, suffix in enumerate(["", "_more"])}
     routers, recorders = start(today, fleets), []

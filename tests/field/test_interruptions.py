@@ -24,9 +24,9 @@ def checks(router):
 
 
 @pytest.mark.parametrize(("length", "is_streamed"), [(5, False), (0, False), (0, True)])
-def test_abort_of_a_healthy_engine_reaches_the_trainer(queue_bed, length, is_streamed):
+def test_abort_of_a_healthy_engine_reaches_the_trainer(today, length, is_streamed):
     engines = [FaultyEngine(lambda _, request: answer(request, length, "abort")) for _ in range(2)]
-    router = queue_bed.router(engines, training={"enabled": True})
+    router = today.router(engines, training={"enabled": True})
     with ThreadPoolExecutor(8) as clients:
         assert all(b'"abort"' in each.body for each in clients.map(lambda number: ask(router, number, stream=is_streamed), range(8)))
     assert starts(engines) == 8 and not checks(router)
@@ -80,11 +80,11 @@ def test_only_a_trainer_waits_for_ever_for_the_last_engine(today, is_training, s
     engine.released.set()
 
 
-def test_requests_wait_for_the_end_of_a_pause(queue_bed):
-    engine = queue_bed.engine()
-    router = queue_bed.router([engine])
+def test_requests_wait_for_the_end_of_a_pause(today):
+    engine = today.engine()
+    router = today.router([engine])
     engine.control("/pause")
-    queue_bed.eventually("the router notices", 10, lambda: not router.reaches([engine]))
+    today.eventually("the router notices", 10, lambda: not router.reaches([engine]))
     with ThreadPoolExecutor() as clients:
         responses = [clients.submit(ask, router, stream=is_streamed) for is_streamed in (True, False)]
         time.sleep(1.5)
@@ -102,20 +102,20 @@ def test_long_pause_and_sleep_are_reported_to_clients(today, path, queue):
     assert ask(router).status == 503
 
 
-def test_request_that_a_paused_engine_rejects_waits(queue_bed):
+def test_request_that_a_paused_engine_rejects_waits(today):
     engine = FaultyEngine(lambda own, _: None if own.released.is_set() else error(503, "Generation is paused. Please retry"))
     engine.routes["/is_paused"] = lambda _: Reply(200, {"is_paused": starts([engine]) > 0 and not engine.released.is_set()})
-    router = queue_bed.router([engine])
+    router = today.router([engine])
     with ThreadPoolExecutor() as clients:
         response = clients.submit(ask, router)
-        queue_bed.eventually("the router notices", 10, lambda: not router.reaches([engine]))
+        today.eventually("the router notices", 10, lambda: not router.reaches([engine]))
         engine.released.set()
         assert response.result().status == 200
 
 
-def test_requests_stay_in_a_pause_that_nobody_reports(queue_bed):
+def test_requests_stay_in_a_pause_that_nobody_reports(today):
     engines = [FaultyEngine(lambda own, request: own.released.wait(HANG_SECONDS) and answer(request)) for _ in range(3)]
-    router = queue_bed.router(engines, policy="round-robin")
+    router = today.router(engines, policy="round-robin")
     with ThreadPoolExecutor() as clients:
         responses = [clients.submit(ask, router, number) for number in range(2)]
         time.sleep(7)

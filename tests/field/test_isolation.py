@@ -129,8 +129,8 @@ def wait_for_arrival(router, engine, count):
 
 
 @pytest.mark.parametrize(("limit", "streams"), [("max_silent_wait_ms", False), ("max_wait_ms", True)])
-def test_flood_beyond_a_limit_does_not_pass_a_higher_class(queue_bed, send, limit, streams):
-    engine, router = full_engine(queue_bed, send, **{limit: 4})
+def test_flood_beyond_a_limit_does_not_pass_a_higher_class(today, send, limit, streams):
+    engine, router = full_engine(today, send, **{limit: 4})
     flood = [send(router, request("low", stream=streams), LOW) for _ in range(16)]
     wait_for_arrival(router, engine, 16)
     assert not has_bytes(flood[-1], within=0.5)
@@ -171,8 +171,8 @@ def test_without_classes_the_queue_follows_the_priority_field(today, send, ttft_
 
 
 @pytest.mark.parametrize(("max_requests", "places"), [(3, 3), (8, 6)], ids=["whole_queue", "part_of_one_tenant"])
-def test_higher_class_displaces_the_newest_request_of_the_lowest(queue_bed, send, max_requests, places):
-    engine, router = full_engine(queue_bed, send, max_requests=max_requests, refuse_when_full=True)
+def test_higher_class_displaces_the_newest_request_of_the_lowest(today, send, max_requests, places):
+    engine, router = full_engine(today, send, max_requests=max_requests, refuse_when_full=True)
     queued = []
     for headers in [*[LOW] * (places - 1), {}]:
         queued.append(send(router, request(), headers))
@@ -219,37 +219,37 @@ def test_longest_wait_ends_a_hold_for_the_working_set(today, send, limit, stream
 
 
 @pytest.mark.parametrize("headers", [HIGH, {}, LOW], ids=["higher_class", "same_class", "lower_class"])
-def test_long_prompt_that_fits_nowhere_reserves_one_engine_at_most(queue_bed, send, headers):
+def test_long_prompt_that_fits_nowhere_reserves_one_engine_at_most(today, send, headers):
     settings = {"max_model_len": 20_000, "cache": {"gpu_blocks": 1_500}, "timing": {"speed": 0.2}}
-    engines = [queue_bed.engine(other_names=[name], **settings) for name in "ab"]
-    router = queue_bed.cluster(engines, queue=CLASSES)
+    engines = [today.engine(other_names=[name], **settings) for name in "ab"]
+    router = today.cluster(engines, queue=CLASSES)
     for connection in [send(router, request(length=13_000, model=name, max_tokens=2 * ENDLESS, ignore_eos=True)) for name in "ab"]:
         next(line for line in connection.getresponse() if line.startswith(b"data:"))
     # It can't meet this target, so it is overdue at once.
     send(router, request(length=13_000), {"x-llm-d-slo-ttft-ms": "1"})
     wait_until("it waits for memory", lambda: reasons(router) == ["engines_busy"])
     for _ in range(4):
-        assert_served(queue_bed, send(router, request(), headers))
+        assert_served(today, send(router, request(), headers))
     assert waiting(router) == 1
 
 
-def test_turn_that_waits_for_a_draining_engine_delays_no_other(queue_bed, send):
-    old = queue_bed.engine(scheduler={"max_num_seqs": 1}, timing=SLOW, adapters=[{"name": "sql"}])
-    idle, index = queue_bed.engine(), queue_bed.index()
-    queue_bed.agent(index, [{"url": old.url, "max_num_seqs": 1}, {"url": idle.url}])
-    router = queue_bed.router_of(index, [old, idle])
+def test_turn_that_waits_for_a_draining_engine_delays_no_other(today, send):
+    old = today.engine(scheduler={"max_num_seqs": 1}, timing=SLOW, adapters=[{"name": "sql"}])
+    idle, index = today.engine(), today.index()
+    today.agent(index, [{"url": old.url, "max_num_seqs": 1}, {"url": idle.url}])
+    router = today.router_of(index, [old, idle])
     first = request(length=1_500, model="sql")
     wait_until("the first turn is served", lambda: router.complete(first).status == 200)
     wait_until("the index has it", lambda: any(each["gpu_tokens"] for each in router.explain(first)["candidates"]))
     for _ in range(2):
         send(router, request(model="sql", max_tokens=ENDLESS, ignore_eos=True))
     wait_until("the engine is full", lambda: (state(old)["running"], state(old)["waiting"]) == (1, 1))
-    queue_bed.start("drain", ["drain", old.url, "--wait", "--timeout", "60m", "--index", index, "--router", router.url])
+    today.start("drain", ["drain", old.url, "--wait", "--timeout", "60m", "--index", index, "--router", router.url])
     wait_until("the router knows of the drain", lambda: not router.reaches([old]))
     send(router, first | {"prompt": first["prompt"] + [7] * 40})
     wait_until("the turn waits", lambda: waiting(router) == 1)
     for _ in range(4):
-        assert_served(queue_bed, send(router, request(length=200)))
+        assert_served(today, send(router, request(length=200)))
     assert waiting(router) == 1
     # A busy machine can only lower this.
     before, began = router.role.cpu_seconds(), time.monotonic()
@@ -262,10 +262,10 @@ def state(engine):
 
 
 @pytest.mark.parametrize("base", ["m", None], ids=["adapter", "other_name"])
-def test_flood_for_one_engine_costs_no_request_for_an_idle_one_its_deadline(queue_bed, send, base):
+def test_flood_for_one_engine_costs_no_request_for_an_idle_one_its_deadline(today, send, base):
     flooded, idle = OneSlotEngine(), OneSlotEngine()
     flooded.models["sql"] = base
-    router = router_for(queue_bed, flooded, idle, deadline_ms=15_000)
+    router = router_for(today, flooded, idle, deadline_ms=15_000)
     wait_until("the router knows the name", lambda: b'"sql"' in get(f"{router.url}/v1/models").body)
     fill(send, router, flooded, model="sql")
     flood = [send(router, request(length=20_000, model="sql")) for _ in range(60)]
@@ -275,8 +275,8 @@ def test_flood_for_one_engine_costs_no_request_for_an_idle_one_its_deadline(queu
 
 
 @pytest.mark.parametrize("streams", [True, False], ids=["stream", "whole"])
-def test_tenant_that_leaves_before_the_end_of_its_answers_pays_for_them(queue_bed, send, streams):
-    engine, router = full_engine(queue_bed, send)
+def test_tenant_that_leaves_before_the_end_of_its_answers_pays_for_them(today, send, streams):
+    engine, router = full_engine(today, send)
     for number, tenant in itertools.product(range(30), ["leaves", "stays"]):
         name = f"{tenant} {number}"
         connection = send(router, request(name, max_tokens=20, stream=streams), {"x-llm-d-inference-fairness-id": tenant})
@@ -290,9 +290,9 @@ def test_tenant_that_leaves_before_the_end_of_its_answers_pays_for_them(queue_be
 
 
 @pytest.mark.parametrize("streams", [True, False], ids=["stream", "whole"])
-def test_client_that_leaves_is_not_blamed_for_engines_that_stop_later(queue_bed, send, streams):
-    engines = [queue_bed.engine(timing=SLOW) for _ in range(5)]
-    router = queue_bed.router(engines)
+def test_client_that_leaves_is_not_blamed_for_engines_that_stop_later(today, send, streams):
+    engines = [today.engine(timing=SLOW) for _ in range(5)]
+    router = today.router(engines)
     probe = request(max_tokens=ENDLESS, ignore_eos=True, stream=streams)
 
     def probe_and_stop_its_engine():
@@ -316,20 +316,20 @@ def test_client_that_leaves_is_not_blamed_for_engines_that_stop_later(queue_bed,
         probe_and_stop_its_engine()
 
 
-def test_waiting_follow_ups_of_a_stored_response_ignore_an_engine_that_joins(queue_bed, send):
-    owner, joining, index = OneSlotEngine(), MockEngine(), queue_bed.index()
+def test_waiting_follow_ups_of_a_stored_response_ignore_an_engine_that_joins(today, send):
+    owner, joining, index = OneSlotEngine(), MockEngine(), today.index()
     owner.routes[RESPONSES] = lambda sent: Reply(200, {"id": sent.json().get("request_id"), "object": "response", "output": []})
-    follow(queue_bed, index, owner)
-    router = queue_bed.router_of(index, [owner])
+    follow(today, index, owner)
+    router = today.router_of(index, [owner])
     stored = post(router.url + RESPONSES, {"model": "m", "input": "hello"}).json()["id"]
     owner.routes[RESPONSES] = answer
     fill(send, router, owner)
     body = {"model": "m", "previous_response_id": stored, "stream": True}
     follow_ups = [send(router, body | {"input": f"question {number}"}, path=RESPONSES) for number in range(8)]
     wait_until("they wait", lambda: waiting(router) == 8)
-    follow(queue_bed, index, joining)
+    follow(today, index, joining)
     router.wait_for([joining])
-    assert_served(queue_bed, send(router, request()))
+    assert_served(today, send(router, request()))
     owner.release()
     outcomes = {outcome(connection) for connection in follow_ups}
     assert (sum(sent.path == RESPONSES for sent in joining.seen), outcomes) == (0, {"served"})

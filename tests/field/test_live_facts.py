@@ -42,9 +42,9 @@ def test_splits_follow_the_present_weights(today, has_agent):
     assert router.complete(request).status == 200
 
 
-def test_new_adapter_is_found_with_its_first_request(queue_bed):
-    engines = [queue_bed.engine(), queue_bed.engine()]
-    router = queue_bed.router(engines, **NEVER)
+def test_new_adapter_is_found_with_its_first_request(today):
+    engines = [today.engine(), today.engine()]
+    router = today.router(engines, **NEVER)
     for number, engine in enumerate(engines):
         load(engine, f"step-{number}", "/adapters/a")
         assert router.complete({"model": f"step-{number}", "prompt": "a"}).status == 200
@@ -52,9 +52,9 @@ def test_new_adapter_is_found_with_its_first_request(queue_bed):
     assert get(f"{router.url}/v1/models/listed").status == 200
 
 
-def test_requests_follow_an_adapter_that_has_moved(queue_bed):
-    engines, request = [queue_bed.engine(), queue_bed.engine()], {"model": "policy", "prompt": "a"}
-    router = queue_bed.router(engines, **NEVER)
+def test_requests_follow_an_adapter_that_has_moved(today):
+    engines, request = [today.engine(), today.engine()], {"model": "policy", "prompt": "a"}
+    router = today.router(engines, **NEVER)
     for engine in engines:
         load(engine, "policy", "/adapters/a")
         assert router.complete(request).status == 200
@@ -130,15 +130,15 @@ def test_costly_probes_for_a_missing_name_are_not_repeated(today, models, adapte
     assert 1 <= engines[0].probes <= 1 + time.monotonic() - began
 
 
-def test_restarted_engine_gets_the_later_adapter(queue_bed):
+def test_restarted_engine_gets_the_later_adapter(today):
     ports, first = [Port(), Port()], [{"name": "policy", "path": "/adapters/v1"}]
-    engines = [queue_bed.engine(listen=str(port), adapters=first) for port in ports]
-    router = queue_bed.router(engines)
+    engines = [today.engine(listen=str(port), adapters=first) for port in ports]
+    router = today.router(engines)
     load(router, "policy", "/adapters/v2")
     engines[1].role.kill()
-    queue_bed.eventually("the router notices", 10, lambda: not router.reaches(engines))
-    queue_bed.engine(listen=str(ports[1]), adapters=first)
-    queue_bed.eventually("both have the second version", 4, lambda: paths(engines) == ["/adapters/v2"] * 2)
+    today.eventually("the router notices", 10, lambda: not router.reaches(engines))
+    today.engine(listen=str(ports[1]), adapters=first)
+    today.eventually("both have the second version", 4, lambda: paths(engines) == ["/adapters/v2"] * 2)
 
 
 def test_adapter_that_is_replaced_on_an_engine_stays(today):
@@ -152,12 +152,12 @@ def test_adapter_that_is_replaced_on_an_engine_stays(today):
     assert paths(engines) == ["/adapters/v3", "/adapters/v2"]
 
 
-def test_prompts_that_the_engine_shortens_reach_it(queue_bed):
+def test_prompts_that_the_engine_shortens_reach_it(today):
     text, ids = "stone " * 40_000, tokens(1, 40_000)
-    router = queue_bed.router([FaultyEngine()], tokenizer=str(ROOT / "crates/tokens/assets"), tokenize_budget_ms=60_000)
+    router = today.router([FaultyEngine()], tokenizer=str(ROOT / "crates/tokens/assets"), tokenize_budget_ms=60_000)
     for keep in (512, -1):
         for path, request in [("/v1/completions", {"prompt": text}), ("/v1/completions", {"prompt": [ids, ids]}), (CHAT, body(CHAT, text))]:
             assert post(router.url + path, request | {"truncate_prompt_tokens": keep}).status == 200
     assert post(router.url + RESPONSES, body(RESPONSES, text, truncation="auto")).status == 200
     assert router.complete({"prompt": ids}).status == 400
-    assert queue_bed.router([sglang(allow_auto_truncate=True)]).complete({"prompt": ids}).status == 200
+    assert today.router([sglang(allow_auto_truncate=True)]).complete({"prompt": ids}).status == 200

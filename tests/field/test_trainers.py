@@ -191,8 +191,8 @@ def test_abort_ends_the_waiting_requests_whose_ids_begin_with_it(today):
         (CHAT, "input_ids", "extra_key"),
     ],
 )
-def test_token_ids_are_routed_by_their_cache(queue_bed, path, field, salt):
-    router = queue_bed.router([MockEngine(owner="vllm" if field == "token_ids" else "sglang", routes={path: answer}) for _ in range(4)])
+def test_token_ids_are_routed_by_their_cache(today, path, field, salt):
+    router = today.router([MockEngine(owner="vllm" if field == "token_ids" else "sglang", routes={path: answer}) for _ in range(4)])
 
     def turn(ids, version):
         response = post(router.url + path, body(CHAT, "a") | {field: ids, salt: version}, {"x-cairn-debug": "1"})
@@ -219,13 +219,13 @@ def test_misses_within_a_batch_do_not_lower_later_predictions(today):
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-def test_long_answers_keep_their_usage_and_their_abort(queue_bed, is_streamed):
+def test_long_answers_keep_their_usage_and_their_abort(today, is_streamed):
     def generate(request):
         meta = {"finish_reason": {"type": request.json()["rid"]}, "prompt_tokens": 300, "output_token_logprobs": [[-0.5, 9, None]] * 60_000}
         whole = {"text": "a", "meta_info": meta | {"completion_tokens": 60_000, "cached_tokens": 256, "routed_experts": "A" * 2_000_000}}
         return events(whole) if is_streamed else Reply(200, json.dumps(whole))
 
-    router = queue_bed.router([MockEngine(owner="sglang", routes={"/generate": generate})], training={"enabled": True})
+    router = today.router([MockEngine(owner="sglang", routes={"/generate": generate})], training={"enabled": True})
     for reason in ("length", "abort"):
         assert post(f"{router.url}/generate", {"input_ids": tokens(1, 300), "rid": reason, "stream": is_streamed}).status == 200
     assert metric(router.url, "cairn_router_cached_tokens_total") == 256

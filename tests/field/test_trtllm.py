@@ -1,10 +1,8 @@
 """TensorRT-LLM, as far as a mock that follows its source can show."""
 
 import json
-import os
 import random
 import string
-from pathlib import Path
 
 import client
 import pytest
@@ -14,10 +12,6 @@ from predictions import applied, settle
 from testbed import Role, Router, Testbed
 from testkit import wait_until
 from trtllm_engine import BATCHES, CHAT, COMPLETIONS, MESSAGES, OTHER_PATHS, PATHS, RESPONSES, Body, TrtLlmEngine, write_model
-
-RELEASES = os.environ.get("CAIRN_RELEASES")
-RELEASE_0_9 = Path(f"{RELEASES}/cairn-9235507")
-needs_release = pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-9235507")
 
 
 def text(seed: int, length: int = 300) -> str:
@@ -44,21 +38,16 @@ def findings(router: Router, check: str) -> list[str]:
 class Site:
     """Engines whose events an agent reads, and a router that has their tokenizer."""
 
-    def __init__(self, bed: Testbed, engines: list[TrtLlmEngine], old: str = "", **settings: object) -> None:
-        """The role `old` is of release 0.9.0."""
+    def __init__(self, bed: Testbed, engines: list[TrtLlmEngine], kind: str = "auto", **settings: object) -> None:
         self.bed, self.engines = bed, engines
-        bed.program = RELEASE_0_9 if old == "index" else bed.today
         self.index = bed.index()
-        bed.program = RELEASE_0_9 if old == "agent" else bed.today
-        self.agent = self.start_agent()
-        bed.program = RELEASE_0_9 if old == "router" else bed.today
+        self.agent = self.start_agent(kind)
         self.router = bed.router_of(self.index, engines, tokenizer=write_model(bed.folder), tokenize_budget_ms=5_000, **settings)
-        bed.program = bed.today
         wait_until("the agent reads the events", lambda: all(engine.socket.has_subscriber() for engine in engines))
         wait_until("the router has the tokenizer", lambda: self.router.status()["pools"][0]["tokenizer_loaded"])
 
-    def start_agent(self) -> Role:
-        sections = [{"url": engine.url, **engine.section()} for engine in self.engines]
+    def start_agent(self, kind: str = "auto") -> Role:
+        sections = [{"url": engine.url, "kind": kind, **engine.section()} for engine in self.engines]
         return self.bed.agent(self.index, sections, data_dir=str(self.bed.folder / "agent"), agent={"id": "a", "host": "a"})
 
     def store(self, path: str, prompt: str, tenant: str | None = None, **more: object) -> client.Response:
@@ -260,13 +249,10 @@ def test_tenants_cant_reach_the_message_batches(today: Testbed) -> None:
     assert ask(router, "/v1/decisions", "hello", "a").status == 200
 
 
-@pytest.mark.parametrize("old_agent", [False, pytest.param(True, marks=needs_release)])
 @pytest.mark.parametrize("harmony", [False, True])
-def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, old_agent: bool, harmony: bool) -> None:
+def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, harmony: bool) -> None:
     engine, index = TrtLlmEngine(harmony=harmony), today.index()
-    today.program = RELEASE_0_9 if old_agent else today.today
-    today.agent(index, [{"url": engine.url, "kind": "auto" if old_agent else "vllm"}])
-    today.program = today.today
+    today.agent(index, [{"url": engine.url, "kind": "vllm"}])
     router = today.router_of(index, [engine], tenant=tenants(today.folder))
     assert worker_of(router)["engine"] != "trtllm"
     wait_until("the router has read the models", lambda: ask(router, MESSAGES, "hello", "a").status == 400)
@@ -331,26 +317,8 @@ def test_doctor_names_the_events_of_a_server_without_an_agent(today: Testbed) ->
     assert [each["severity"] for each in found if "only against a mock" in each["problem"]] == ["note"]
 
 
-@needs_release
-@pytest.mark.parametrize(("old", "salted_hit"), [("index", 288), ("agent", 0), ("router", 0)])
-def test_each_role_may_be_of_release_0_9(today: Testbed, old: str, salted_hit: int) -> None:
-    site = Site(today, [TrtLlmEngine()], old)
-    site.store(CHAT, text(1))
-    site.store(CHAT, text(2), cache_salt="s")
-
-    def indexed(request: Body) -> int:
-        return int(site.router.explain(request)["candidates"][0]["gpu_tokens"])
-
-    assert predicted_and_cached(ask(site.router, CHAT, text(1))) == (288, 288)
-    # The router doesn't remember what it hasn't sent.
-    client.post(site.engines[0].url + CHAT, body(CHAT, text(3), cache_salt="s"))
-    site.store(CHAT, text(4))
-    assert indexed(body(CHAT, text(3), cache_salt="s")) == salted_hit
-
-
-@needs_release
-def test_upgraded_agent_learns_the_salted_blocks_again(today: Testbed) -> None:
-    site = Site(today, [TrtLlmEngine()], "agent")
+def test_corrected_kind_learns_the_salted_blocks_again(today: Testbed) -> None:
+    site = Site(today, [TrtLlmEngine()], "vllm")
     site.store(CHAT, text(1), cache_salt="s")
 
     def hit(**more: object) -> int:
@@ -365,7 +333,7 @@ def test_upgraded_agent_learns_the_salted_blocks_again(today: Testbed) -> None:
         ask(site.router, CHAT, text(1), cache_salt="s")
         return bool(before > known)
 
-    assert hit() == 288, "0.9.0 takes the blocks for unsalted ones"
+    assert hit() == 288, "an agent for vLLM takes the blocks for unsalted ones"
     site.agent.stop()
     site.start_agent()
     wait_until("the agent misses the old events", has_gap)

@@ -124,7 +124,7 @@ def start(bed: Testbed, fleet: Fleet) -> tuple[str, Router]:
         tenants.append({"name": f"tenant-{number}", "api_key_file": str(key_file)})
     index = bed.index()
     bed.agent(index, sections)
-    settings = {"learn_speeds": True, "check_interval_ms": 1_000, "download_tokenizers": False, "drain_grace_ms": 0}
+    settings = {"learn_speeds": True, "health_check_interval_ms": 1_000, "download_tokenizers": False, "drain_grace_ms": 0}
     router = bed.router_of(index, engines, queue=fleet.queue, tenant=tenants, **settings)
     wait_until("the router knows the load of all engines", lambda: router.knows_loads(engines))
     return index, router

@@ -152,7 +152,7 @@ def start(bed: Testbed, slots: int, senders: list[Sender]) -> Router:
         key_file.write_text(tenant_key(number))
         tenants.append({"name": f"tenant-{number}", "api_key_file": str(key_file)})
     settings = {"tenant": tenants, "queue": {"trust_headers": True}, "download_tokenizers": False, "io_threads": 1, "drain_grace_ms": 0}
-    router = bed.cluster([SlotEngine(slots)], [{"events": "off", "max_num_seqs": slots}], check_interval_ms=1_000, **settings)
+    router = bed.cluster([SlotEngine(slots)], [{"events": "off", "max_num_seqs": slots}], health_check_interval_ms=1_000, **settings)
     for _ in range(WARM_UP_REQUESTS):
         if (response := router.complete({"model": "m", "prompt": [2], "max_tokens": 2}, key_of(senders[0]))).status != 200:
             raise RuntimeError(f"{bed.program} doesn't serve a request on an idle engine: {response}")

@@ -28,7 +28,7 @@ from recipes import MULTI_PORT, RECIPES, Recipe, Role, nixl
 from testbed import Router, Testbed
 from testkit import cairn_binary, check_no_rejected_events, wait_until
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.part("paced-recipes")]
 
 USERS, TURNS, PROMPT_TOKENS, TURN_TOKENS, OUTPUT_TOKENS = 6, 3, 3_000, 1_000, 16
 # Some findings need 10 s of requests.
@@ -142,7 +142,7 @@ def deployed(recipe: Recipe, folder: Path) -> Iterator[Cluster]:
         index = bed.index()
         found = {"api_server": f"http://127.0.0.1:{api.server_port}", "selectors": ["app=m"], "namespaces": ["*"]}
         agent = bed.agent(index, [], kubernetes=found)
-        router = bed.router_of(index, [], check_interval_ms=1_000, learn_speeds=True)
+        router = bed.router_of(index, [], health_check_interval_ms=1_000, learn_speeds=True)
         expected = [name for name, role in (("decode", recipe.decode), ("prefill", recipe.prefill)) for _ in range(role.pods * role.ranks)]
 
         def has_all_ranks() -> bool:

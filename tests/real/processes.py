@@ -237,14 +237,14 @@ class Cluster:
             self.processes.append(process)
             return process
 
-        peers = "".join(f'\n[[peers]]\nid = {i + 1}\naddress = "127.0.0.1:{port}"\n' for i, port in enumerate(self.index_ports))
+        peers = "".join(f'\n[[initial_members]]\nid = {i + 1}\naddress = "127.0.0.1:{port}"\n' for i, port in enumerate(self.index_ports))
         self.index = [
             start(f"index-{i + 1}", "index", f'cluster = "real"\nnode_id = {i + 1}\nlisten = "127.0.0.1:{port}"\nadvertise = "127.0.0.1:{port}"\n'
-                  f'data_dir = "{self.directory}/index-{i + 1}"\nops_listen = "127.0.0.1:{index_ops[i]}"\n{index_extra}\n{peers}{telemetry}')
+                  f'data_dir = "{self.directory}/index-{i + 1}"\nmetrics_listen = "127.0.0.1:{index_ops[i]}"\n{index_extra}\n{peers}{telemetry}')
             for i, port in enumerate(self.index_ports)]
         followed = "".join(agent_engines or (f'\n[[engine]]\nurl = "{engine.url}"\n' for engine in engines))
         self.agent = start("agent-1", "agent", f'data_dir = "{self.directory}/agent-1"\nindex = [{nodes}]\n\n[agent]\nid = "agent-1"\nhost = "host-1"\n\n'
-                           f'[ops]\nlisten = "127.0.0.1:{agent_ops}"\n{followed}{telemetry}')
+                           f'[metrics]\nlisten = "127.0.0.1:{agent_ops}"\n{followed}{telemetry}')
         self.routers = [
             start(f"router-{i + 1}", "router", f'listen = "127.0.0.1:{port}"\nname = "router-{i + 1}"\nindex = [{nodes}]\nallow_policy_header = true\n'
                   f'data_dir = "{self.directory}/router-{i + 1}"\n{router_extra}\n{telemetry}')
@@ -261,7 +261,7 @@ class Cluster:
         path = pathlib.Path(self.directory) / f"agent-{host}.toml"
         address = f"127.0.0.1:{free_ports(1)[0]}"
         path.write_text(f'data_dir = "{self.directory}/agent-{host}"\nindex = [{nodes}]\n\n[agent]\nid = "agent-{host}"\nhost = "{host}"\n'
-                        f'[ops]\nlisten = "{address}"\n{sections}')
+                        f'[metrics]\nlisten = "{address}"\n{sections}')
         self.agents[address] = Process(f"agent-{host}", [cairn_binary(), "agent", "--config", path], self.directory)
         self.processes.append(self.agents[address])
 

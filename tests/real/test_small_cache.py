@@ -68,6 +68,7 @@ def engine(start, tmp_path_factory):
 
 
 @pytest.mark.soak
+@pytest.mark.part("real-small-cache")
 def test_queue_keeps_busy_conversations_cached(engine):
     plain = play(engine, SHORT_PAUSE_S, USERS, has_queue=False)
     queued = play(engine, SHORT_PAUSE_S, USERS, has_queue=True)
@@ -76,6 +77,7 @@ def test_queue_keeps_busy_conversations_cached(engine):
 
 
 @pytest.mark.soak
+@pytest.mark.part("real-small-cache")
 def test_queue_holds_slow_conversations_if_that_pays(engine):
     """A fast CPU computes every prompt anew as quickly as the conversations that fit send their turns. A hold then gains nothing."""
     plain = play(engine, LONG_PAUSE_S, USERS, has_queue=False)

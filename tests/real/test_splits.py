@@ -180,7 +180,8 @@ def cluster(request, tmp_path_factory, jaeger):
 
 def start_pair(transfers, start, tmp_path_factory, jaeger, **sizes):
     engines = [start(engine(transfer, tmp_path_factory.mktemp(role), role, jaeger, **sizes)) for role, transfer in transfers.items()]
-    settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "split = true", "agent_engines": [each.section for each in engines]}
+    settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "disaggregation = true"}
+    settings |= {"agent_engines": [each.section for each in engines]}
     return start(Cluster([each.wait() for each in engines], routers=1, **settings)).wait()
 
 

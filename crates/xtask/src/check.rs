@@ -8,9 +8,9 @@ use std::process::Command;
 
 use anyhow::Context;
 
+use crate::rust_tests;
 use crate::step::{Priority, Step, Steps};
 use crate::tools::{command, pytest, skip_unmet_needs, target};
-use crate::{links, rust_tests};
 
 /// More failed tests than this in one step are no accident, so none of them is repeated.
 const REPEATED_MAX: usize = 5;
@@ -55,8 +55,6 @@ pub enum Action {
     Script(&'static str, &'static str),
     /// A command line, and its last argument: a trace in `CAIRN_DATA`.
     OnTrace(&'static str, &'static str),
-    /// The links in Markdown files.
-    Links,
 }
 
 /// Stands for the first seed in the command line of a script that searches.
@@ -139,8 +137,7 @@ impl<'a> Runner<'a> {
             | Action::Longer(..)
             | Action::Search(..)
             | Action::Script(..)
-            | Action::OnTrace(..)
-            | Action::Links => {}
+            | Action::OnTrace(..) => {}
         }
     }
 
@@ -184,7 +181,6 @@ impl<'a> Runner<'a> {
                 Some(data) => step.run(command(root, line).arg(Path::new(&data).join(trace))),
                 None => step.skip("set CAIRN_DATA"),
             },
-            Action::Links => links::check(root),
         }
     }
 

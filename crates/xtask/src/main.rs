@@ -3,7 +3,6 @@
 mod check;
 mod failures;
 mod lanes;
-mod links;
 mod package;
 mod rust_tests;
 mod soak;
@@ -45,8 +44,6 @@ enum Task {
         /// Tests to run: request, network, objects, scaling, upgrades, lost_index, engines (default: all)
         tests: Vec<String>,
     },
-    /// Check the links in all Markdown files
-    Links,
     /// Build a package to install: a wheel, a Debian package or a container image
     Package(package::PackageArgs),
 }
@@ -60,7 +57,6 @@ fn main() -> anyhow::Result<()> {
         Task::Fix => verify::fix(&root),
         Task::Soak(args) => soak::run(&root, &args),
         Task::Kube { tests } => verify::kube(&root, &tests),
-        Task::Links => links::check(&root),
         Task::Package(args) => package::run(&root, &args),
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::check::Action::{ClocklessRustTests, IgnoredRustTests, Install, Links, Pytest, Run, RustTests};
+use crate::check::Action::{ClocklessRustTests, IgnoredRustTests, Install, Pytest, Run, RustTests};
 use crate::check::{Check, Runner};
 use crate::lanes::side_by_side;
 use crate::rust_tests::BUILD;
@@ -39,7 +39,6 @@ const STAGES: &[&[&[Check]]] = &[
         ],
         &[
             ("format", &[], Run("cargo fmt --all --check")),
-            ("links", &[], Links),
             // Only the soak builds the comparison, but its lock file must follow the dependencies of our crates.
             ("comparison-lock", &[], Run("cargo update --workspace --locked --manifest-path tests/comparison/Cargo.toml")),
             ("install-nextest", &[], Install("tests/setup.sh rust")),

@@ -1,6 +1,7 @@
 //! The settings that deploy a choice, and the command that replays the choice.
 
 use cairn_cli::output::counted;
+use cairn_cli::output::shell_word;
 use cairn_fleet::engine_model::Micros;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -345,28 +346,15 @@ fn replay(
         } else if !DROPPED_SWITCHES.contains(&word.as_str())
             && !word.split_once('=').is_some_and(|(name, _)| is_replaced(name))
         {
-            words.push(quoted(&word));
+            words.push(shell_word(&word));
         }
     }
     words.extend(
         replaced
             .iter()
-            .filter_map(|(name, value)| Some(format!("{name} {}", quoted(value.as_ref()?)))),
+            .filter_map(|(name, value)| Some(format!("{name} {}", shell_word(value.as_ref()?)))),
     );
     words.extend(kind.adds_peer_fetch().then(|| "--peer-fetch".into()));
     words.extend(options.kinds.is_recorded().then(|| "--no-recorded-settings".into()));
     words.join(" ") + " --no-sizing"
-}
-
-/// One word for a POSIX shell.
-pub(super) fn quoted(word: &str) -> String {
-    let is_plain = !word.is_empty()
-        && word
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./:=,+%".contains(c));
-    if is_plain {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }

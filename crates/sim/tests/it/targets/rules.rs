@@ -237,7 +237,10 @@ fn is_not_sacrificed(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
 /// an engine's time, and a pipeline has to fill again after each pause (`docs/targets.md`).
 fn gets_as_much(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let class = plan.clients[client].claim.class;
-    let has_higher = plan.clients.iter().any(|other| other.claim.class > class);
+    let has_higher = plan
+        .clients
+        .iter()
+        .any(|other| other.claim.class > class && other.claim.tpot_slo.is_none());
     let least_share = if has_higher { 0.25 } else { 0.8 };
     let [own, twin] = [own, twin].map(|sample| sample.calls.iter().map(|call| call.request.tokens).sum::<u32>());
     Some((
