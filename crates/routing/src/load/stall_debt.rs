@@ -1,7 +1,7 @@
 //! The time without prefills that a priority class owes the responses of higher classes that have no TPOT SLO (ADR 26).
 //!
 //! The debt is a token bucket. Each second of the class's prefills adds a second, and each second without any prefill pays one back. So the
-//! class gets half of the time that other prefills leave, and its prefills at most double the TPOT of the higher classes.
+//! class gets half of the time that other prefills leave, and its prefills about double the TPOT of the higher classes.
 
 use super::meter::Reading;
 use crate::Speeds;

@@ -122,7 +122,7 @@ pub struct Slack {
 }
 
 impl Slack {
-    /// The entry for responses of this class that have no TPOT SLO. It has no harm, so a router that doesn't know its meaning delays nothing.
+    /// The entry for responses of this class that have no TPOT SLO. It has no harm, so a router that can't read it delays nothing.
     pub(crate) fn without_slo(class: i32) -> Self {
         Self {
             class,

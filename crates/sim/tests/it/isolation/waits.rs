@@ -1,6 +1,7 @@
 //! Checks that each waiting request has a reason to wait.
 //!
-//! `docs/queue.md` states the reasons: a cached prefix, and the working set. `docs/targets.md` has slack, pauses, headroom and lent engines.
+//! `docs/queue.md` states the reasons: a cached prefix, and the working set. `docs/targets.md` has slack, pauses, headroom and
+//! lent engines.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -34,7 +34,8 @@ pub enum Rule {
     Peak,
     /// No prompt pauses a group's responses beyond their slack while another engine is idle.
     GroupPause,
-    /// Without targets or a higher class, a request waits in a router only if it would wait in an engine too. So the queue costs no throughput.
+    /// Without targets or a higher class, a request waits in a router only if it would wait in an engine too. So the queue costs
+    /// no throughput.
     Depth,
 }
 
@@ -233,8 +234,8 @@ fn is_not_sacrificed(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     Some((own_s <= 1.5 * twin_s, figures))
 }
 
-/// Engines that compute several prompts at once get through fewer if the queue gives them too few. Below a higher class, prefills get half of
-/// an engine's time, and a pipeline has to fill again after each pause (`docs/targets.md`).
+/// Engines that compute several prompts at once get through fewer if the queue gives them too few. Below a higher class, prefills get
+/// half of an engine's time, and a pipeline has to fill again after each pause (`docs/targets.md`).
 fn gets_as_much(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let class = plan.clients[client].claim.class;
     let has_higher = plan
