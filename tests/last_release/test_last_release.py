@@ -64,8 +64,7 @@ def found(name, seed, new):
     return outcome.worse
 
 
-ONE_SLOT = "s/^max_num_seqs = .*/max_num_seqs = 1/"
-SMALL_BODIES = "s/^learn_speeds = .*/max_body_bytes = 2048/"
+BODY_LIMIT = "s/^learn_speeds = .*/max_body_bytes = {}/"
 HARMS = [
     pytest.param(
         "admission", 1, "/^operator_token_file/s/operators.key/metrics.key/", "locked out", ["operator paths"], id="another token"
@@ -73,9 +72,9 @@ HARMS = [
     *(
         pytest.param(*harm, id=name, marks=pytest.mark.soak)
         for name, harm in {
-            "small bodies": ("live-fleets", 0, SMALL_BODIES, "status", []),
-            "one slot of a few": ("timeouts", 261, ONE_SLOT, "throughput", []),
-            "one slot of many": ("applications", 21, ONE_SLOT, "throughput", ["media"]),
+            "small bodies": ("live-fleets", 0, BODY_LIMIT.format(2_048), "status", []),
+            "one slot": ("timeouts", 261, "s/^max_num_seqs = .*/max_num_seqs = 1/", "throughput", []),
+            "rejected media": ("applications", 21, BODY_LIMIT.format(8_192), "throughput", ["media"]),
             "cut uploads": ("applications", 0, "s/^body_timeout_ms = .*/body_timeout_ms = 500/", "errors", ["uploads"]),
         }.items()
     ),
