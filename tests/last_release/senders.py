@@ -70,7 +70,8 @@ def draw_main_sender(kind: str, draw: random.Random) -> Sender:
     is_catalogue = kind == CATALOGUE
     return Sender(
         kind,
-        users=2 if is_catalogue else 24,
+        # Another user's open request would correct a wrong size of the item.
+        users=1 if is_catalogue else 24,
         begin_s=(0, 1 if is_catalogue else 3),
         pause_s=0.4 if is_catalogue else 0,
         prompt_tokens=200 if is_catalogue else prompt_tokens,
@@ -110,8 +111,8 @@ def calls_of(sender: Sender, user: int, details: str) -> Iterator[Call]:
             yield chat(sender, turns)
             turns += [prose(sender.output_tokens, draw), prose(16, draw)]
     else:
-        # The first user of a catalogue attaches one table.
-        table_turn = draw.randint(1, 3) if sender.kind == CATALOGUE and user == 0 else None
+        # One prompt of a catalogue has a table.
+        table_turn = draw.randint(1, 3) if sender.kind == CATALOGUE else None
         for turn in itertools.count():
             # All prompts of a catalogue have the same item.
             draw_item = random.Random(details) if sender.kind == CATALOGUE else draw
