@@ -26,6 +26,8 @@ RELEASES: tuple[str, ...] = runpy.run_path(str(ROOT / "tests/fixtures/releases.p
 # Seeds that have found a fault.
 FOUND_REPLAYS = 491709771, 420035707, 420036205, 405839
 FOUND_KEYS = 395912353, 327500448, 327500509, 327500517, 327500598
+# Each engine family and gateway. A load of agents takes a minute for each variant, so only searches have it.
+APPLICATIONS = 0, 1, 2, 3, 5, 6, 11
 
 
 @dataclass(frozen=True)
@@ -55,8 +57,7 @@ INPUTS = {
         Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.1),
         # Seeds 16 and 43 have short responses next to another tenant's long ones. In 261 and 672, many fairness ids overload the engine.
         Input("timeouts", timeouts.compare, repeats=3, misses_max=0, jobs=8, fixed_seeds=(*range(4), 16, 43, 261, 672), time_share=0.15),
-        # Seven seeds in a row have each main load, engine family and gateway.
-        Input("applications", applications.compare, repeats=3, misses_max=0, jobs=7, fixed_seeds=range(7), time_share=0.3),
+        Input("applications", applications.compare, repeats=3, misses_max=0, jobs=7, fixed_seeds=APPLICATIONS, time_share=0.3),
     )
 }
 

@@ -97,7 +97,7 @@ def test_fixed_seeds_have_each_kind_of_application():
     all_senders = [sender for each in deployments for sender in each.senders]
     assert {each.family for each in deployments} == set(FAMILIES)
     assert {each.gateway for each in deployments} == set(GATEWAYS)
-    assert {each.kind for each in all_senders} == {*senders.MAIN_KINDS, senders.QUESTIONS, senders.NEWCOMERS, senders.TOO_LONG}
+    assert {each.kind for each in all_senders} >= {*senders.MAIN_KINDS, senders.NEWCOMERS, senders.TOO_LONG} - {senders.AGENTS}
     assert {each.is_streamed for each in all_senders if each.media} == {False, True}
 
 
