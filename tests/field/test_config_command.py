@@ -176,10 +176,11 @@ def test_hosts_come_with_commas_or_one_a_line(tmp_path):
     expected, file = "a index+agent+router, b agent+router", tmp_path / "hosts"
     for n, text in enumerate(["a,b", "a\r b\r", "a, b,"]):
         assert config(tmp_path / f"typed-{n}", f"generate {text}") == expected
-    for n, content in enumerate(["a\r\nb\r\n".encode("utf-16"), b"# GPUs\na\n\nb # new"]):
+    for n, content in enumerate(["a\r\nb\r\n".encode("utf-16"), b"# GPUs\na\n\nb # new", b"a # old\rb\r"]):
         file.write_bytes(content)
         assert config(tmp_path / f"read-{n}", f"generate {file}") == expected
-    for text, problem in [("# none\n", "no hosts"), ("name,ip\na,b", "one host a line"), ("a\nb slots=8", "in line 2")]:
+    rejected = {"# none\n": "no hosts", "name,ip\na,b": "one host a line", "a\nb slots=8": "in line 2", "Host\na": "like a header"}
+    for text, problem in rejected.items():
         file.write_text(text)
         assert problem in error(tmp_path / "rejected", f"generate {file}")
 

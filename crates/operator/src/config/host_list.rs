@@ -9,6 +9,19 @@ use cairn_net::security::read_text_file;
 
 use super::address::Address;
 
+/// A first line with one of these words may be a header as well as a host.
+const HEADERS: [&str; 9] = [
+    "host",
+    "hosts",
+    "hostname",
+    "hostnames",
+    "name",
+    "node",
+    "nodes",
+    "address",
+    "ip",
+];
+
 /// The hosts of one argument.
 #[derive(Clone, Debug)]
 pub struct HostList(Vec<Address>);
@@ -47,9 +60,15 @@ impl FromStr for HostList {
 fn read(path: &Path) -> Result<Vec<Address>, String> {
     let content = read_text_file(path).map_err(|error| format!("cannot read this file: {error}"))?;
 
+    let text = String::from_utf8_lossy(&content).replace("\r\n", "\n");
     let mut hosts = Vec::new();
-    for (number, line) in (1..).zip(String::from_utf8_lossy(&content).lines()) {
+    for (number, line) in (1..).zip(text.split(['\n', '\r'])) {
         let word = line.split('#').next().unwrap_or_default().trim();
+        if hosts.is_empty() && HEADERS.iter().any(|header| header.eq_ignore_ascii_case(word)) {
+            return Err(format!(
+                "line {number} of this file looks like a header; delete it, or write `{word}.` if it is a host"
+            ));
+        }
         if !word.is_empty() {
             let invalid = |problem| format!("this file needs one host a line, but in line {number}, {problem}");
             hosts.push(host(word).map_err(invalid)?);

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
+use cairn_cli::output::shell_word;
 use cairn_facts::usual_peer_fetch;
 use serde_json::json;
 
@@ -64,20 +65,20 @@ pub fn operator_environment(cluster: &Cluster, dir: &Path, is_monitored: bool) -
     let dir = dir
         .to_str()
         .context("--dir: the path isn't UTF-8; choose another one")?;
-    let dir = dir.replace('\'', r"'\''");
+    let dir = shell_word(dir);
     let nodes = cluster.index_nodes().map(|(_, address)| address.with_port(INDEX_PORT));
     let routers = cluster.hosts.iter().filter(|host| host.router);
     let routers = routers.map(|host| format!("https://{}", host.address.with_port(ROUTER_PORT)));
     let metrics = match is_monitored {
-        true => format!("export CAIRN_METRICS_TOKEN_FILE='{dir}/{METRICS_TOKEN}'\n"),
+        true => format!("export CAIRN_METRICS_TOKEN_FILE={dir}/{METRICS_TOKEN}\n"),
         false => String::new(),
     };
     Ok(format!(
         "# Read this with `source`. `cairn config` rewrites it.
 export CAIRN_INDEX='{}'
 export CAIRN_ROUTER='{}'
-export CAIRN_OPERATOR_TOKEN_FILE='{dir}/operator-token'
-export CAIRN_TLS_CA_FILE='{dir}/ca.pem'
+export CAIRN_OPERATOR_TOKEN_FILE={dir}/operator-token
+export CAIRN_TLS_CA_FILE={dir}/ca.pem
 {metrics}",
         nodes.collect::<Vec<_>>().join(","),
         routers.collect::<Vec<_>>().join(",")
