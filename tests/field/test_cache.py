@@ -59,7 +59,7 @@ def test_full_cache_hits_are_no_sign_of_lost_events(bed: Testbed) -> None:
     bed.agent(index, [{"url": engine.url}])
     wait_until("the engine is followed", lambda: any(worker["exact"] for worker in bed.workers(index)))
     body = {"model": "m", "prompt": tokens(1, 11 * BLOCK - 1), "max_tokens": 1}
-    deadline = time.monotonic() + 14  # the first release expected an event every 10 s
+    deadline = time.monotonic() + 14  # longer than any limit of 10 s between events
     while time.monotonic() < deadline:
         engine.complete(body)
         time.sleep(0.03)

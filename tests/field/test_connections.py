@@ -14,7 +14,7 @@ def test_idle_connection_outlives_that_of_a_load_balancer(bed: Testbed) -> None:
     router = bed.router([MockEngine("m")])
     connection = connect(router.url)
     assert exchange(connection, "POST", "/v1/completions", REQUEST).status == 200, "the first request failed"
-    time.sleep(13)  # the first release closed connections after 10 s
+    time.sleep(13)  # longer than any limit of 10 s
     try:
         response = exchange(connection, "POST", "/v1/completions", REQUEST)
     except (http.client.HTTPException, OSError) as error:

@@ -17,7 +17,7 @@ use tracing::Instrument;
 
 use crate::metrics::Metrics;
 
-/// Estimated size in bytes at which an entry is complete. The first release can't read log entries above 64 KiB.
+/// Estimated size in bytes at which an entry is complete. Feature level 0 has no log entries above 64 KiB.
 const ENTRY_BYTES_TARGET: usize = (64 << 10) - 256;
 /// The entry size in bytes while there is a backlog, from feature level 1 on. A batch has at most 184 KiB, so an entry
 /// stays below 256 KiB.

@@ -1,6 +1,6 @@
 //! Drains that an agent asks for, by registering a worker with the parameter `leaving`.
 //!
-//! The state machine ignores the parameter, as earlier releases do. The leader writes the resulting commands. The
+//! The state machine ignores the parameter. The leader writes the resulting commands. The
 //! stored registration shows who started a drain. An agent's drain ends when the worker registers without the
 //! parameter; an operator's drain continues.
 

@@ -219,7 +219,7 @@ impl Fleet {
                     .as_deref()
                     .map(|text| Revision::present(text, &engine)),
                 transfer_domain: description.transfer_domain.as_deref().map(Arc::from),
-                // Agents of earlier releases don't report lockstep.
+                // Without a registered group, the router's own reading counts.
                 lockstep: Some(description.lockstep.clone())
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),

@@ -277,7 +277,6 @@ impl<'a> Stores<'a> {
                             .collect(),
                     ),
                 },
-                // Routers of earlier releases take a directory for a store of LMCache, and miss its chunks.
                 IndexMessage::MissedBlock(_) | IndexMessage::Ack { .. } | IndexMessage::Audit { .. } => return,
             };
             let prompt = Prompt {

@@ -1,7 +1,6 @@
 //! What can be wrong with a directory, and how `cairn doctor` learns of it without reaching the agent.
 //!
-//! The agent registers an empty store for each trouble, with the trouble's code at the end of its name. Earlier releases take that for a
-//! directory that no engine reads.
+//! The agent registers an empty store for each trouble, with the trouble's code at the end of its name.
 
 use std::{fmt, io};
 

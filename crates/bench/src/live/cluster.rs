@@ -206,7 +206,6 @@ impl Cluster {
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
         let mut targets = format!("target_ttft_ms = {}\n", setting.target_ms);
-        // Earlier releases don't know `target_tpot_ms`.
         targets.extend((setting.tpot_ms > 0).then(|| format!("target_tpot_ms = {}\n", setting.tpot_ms)));
         for number in 1..=setting.routers.unwrap_or(shape.routers) {
             let picker_port = setting.envoy.map(|_| free_port()).transpose()?;

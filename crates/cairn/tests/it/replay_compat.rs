@@ -1,4 +1,4 @@
-//! `cairn replay` keeps the options and JSON fields of the first release.
+//! The options and JSON fields of `cairn replay` that scripts rely on.
 
 use std::process::Command;
 

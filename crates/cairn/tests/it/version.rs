@@ -69,34 +69,3 @@ fn changelog_has_rising_versions_up_to_this_one() {
     assert_eq!(versions.first(), numbers(VERSION).as_ref());
     assert!(versions.is_sorted_by(|newer, older| newer > older), "{versions:?}");
 }
-
-#[test]
-fn advice_for_old_releases_excludes_this_one() {
-    let mut folders = ["crates", "deploy", "docs"]
-        .map(|name| Path::new(ROOT).join(name))
-        .to_vec();
-    let mut found = 0;
-    while let Some(folder) = folders.pop() {
-        for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() {
-                folders.push(path);
-                continue;
-            }
-            let text = std::fs::read_to_string(&path).unwrap_or_default().to_lowercase();
-            let phrases = [
-                "up to release ",
-                "releases up to ",
-                "a release after ",
-                "while release ",
-            ];
-            for rest in phrases.iter().flat_map(|phrase| text.split(phrase).skip(1)) {
-                let word = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap();
-                if let Some(named) = numbers(word.trim_end_matches('.')) {
-                    found += 1;
-                    assert!(Some(named) < numbers(VERSION), "{}: {word}", path.display());
-                }
-            }
-        }
-    }
-    assert!(found > 0);
-}

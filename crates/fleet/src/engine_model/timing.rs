@@ -248,8 +248,8 @@ impl Timing {
         Ok(())
     }
 
-    /// The costs outside the plausible range. Such costs are still simulated, because earlier releases accept these
-    /// values.
+    /// The costs outside the plausible range. Such costs are still simulated, because saved files may have
+    /// them.
     pub fn implausible(&self) -> impl Iterator<Item = InvalidTiming> {
         let loads = [
             ("host_load_base_s", self.host_load_base_s, BASE_S_MAX),

@@ -38,7 +38,7 @@ const PEER_CHUNK: &str = "peer_chunk";
 const LEAVING: &str = "leaving";
 const LISTS_ENDS: &str = "lists_ends";
 
-/// Begins the head of a directory's kind. The revision and the rule follow, which earlier releases don't read.
+/// Begins the head of a directory's kind. The revision and the rule follow.
 const DIRECTORY: &str = "directory of revision ";
 /// The index accepts 1,024 bytes in a string. The rest is for the reuse rule, the notes and `leaving`.
 const FOLLOWERS_END_MAX: usize = 896;
@@ -86,8 +86,7 @@ impl Packed {
     #[must_use]
     pub fn of_directory(directory: Directory, lists_ends: bool) -> Self {
         let Directory { rule, revision } = directory;
-        // Earlier releases require a chunk rule of LMCache, and accept no further parameter after it. Their routers find no
-        // chunks in the store.
+        // Stored registrations have this form: a chunk rule of LMCache comes last.
         let kind = format!(
             "{DIRECTORY}{revision:016x}, {rule}; chunk={}; hash=blake3",
             rule.tokens()

@@ -115,7 +115,7 @@ pub struct Slack {
     pub harm: Harm,
     /// The penalty per second of delay for responses that are late anyway, in units of 1/[`ONE_MISS`].
     pub late: u32,
-    /// The tightest TPOT SLO; `None` from a router of an earlier release.
+    /// The tightest TPOT SLO; `None` if unknown.
     pub token: Option<Micros>,
     /// Whether the responses belong to higher classes without an SLO, and borrow the SLO of `class`.
     pub is_borrowed: bool,

@@ -99,7 +99,7 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
         SaltedPaths::ALL
     };
 
-    // An agent of an earlier release registers nothing about the caches.
+    // An agent of 0.10.0 registers nothing about the caches.
     let shown = settings
         .as_ref()
         .map_or_else(Caching::default, |settings| settings.cache.caching(""));
