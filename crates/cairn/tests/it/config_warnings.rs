@@ -157,7 +157,7 @@ fn index_node_starts_with_wrong_variables_and_members() {
     let folder = tempfile::tempdir().unwrap();
     let [one, two] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     let config = format!(
-        "listen = '{two}'\ndata_dir = {:?}\npeers = [{{ id = 1, address = '{one}' }}, {{ id = 2, address = '{two}' }}]",
+        "listen = '{two}'\ndata_dir = {:?}\ninitial_members = [{{ id = 1, address = '{one}' }}, {{ id = 2, address = '{two}' }}]",
         folder.path().join("data")
     );
     let env = [

@@ -178,6 +178,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-index-node",
             "cairn-net",
             "cairn-numbers",
+            "cairn-page",
             "cairn-proto",
             "cairn-replay",
             "cairn-roles",
