@@ -116,7 +116,7 @@ impl<'a> RequestFacts<'a> {
     /// The tokens that the prompt may not have: all of its media, and most of the text that has no ids. Even a learned size is a
     /// guess, since the content at a URL can change.
     ///
-    /// Guessed tokens cause no rejection and no wait for memory, because only the request's response can correct them.
+    /// Guessed tokens cause no rejection, and no wait next to a half-empty worker, because only the request's response can correct them.
     #[inline]
     pub(crate) fn guessed_tokens(&self) -> u32 {
         let text = self.media.map_or(self.prompt_tokens, Media::text_tokens);

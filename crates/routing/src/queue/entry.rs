@@ -59,7 +59,7 @@ pub(crate) struct Footprint {
     pub(crate) new_tokens: u32,
     pub(crate) work: u64,
     pub(crate) prefill_us: u64,
-    /// Free KV memory needed to start, without guessed tokens.
+    /// Free KV memory needed to start. Guessed tokens count up to half of the worker's memory.
     pub(crate) start_tokens: u32,
     /// KV memory and engine time until the response ends.
     pub(crate) memory_tokens: u32,
@@ -101,7 +101,10 @@ impl Footprint {
             Some(inputs) if takes_prefix => inputs.prompt_tokens,
             Some(_) | None => terms.new_tokens,
         };
-        let start_tokens = start_tokens.saturating_sub(choice.rated.guessed_tokens);
+        // A guess holds a request only on a worker whose memory is at least half full.
+        let guessed_tokens = choice.rated.guessed_tokens.min(start_tokens);
+        let half = inputs.map_or(0, |i| u32::try_from(i.capacity_tokens / 2).unwrap_or(u32::MAX));
+        let start_tokens = start_tokens - guessed_tokens + guessed_tokens.min(half);
         let size = Self {
             new_tokens: terms.new_tokens,
             work: terms.new_work,

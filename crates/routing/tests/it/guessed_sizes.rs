@@ -150,12 +150,12 @@ fn only_the_report_shows_that_media_fill_the_memory() {
             assert!(starts(routing, &showing(&prompt)), "{modality:?} {id}");
         }
 
-        let full = LoadReport {
+        let over_half_full = LoadReport {
             running: 32,
-            kv_usage: 1.0,
+            kv_usage: 0.6,
             ..LoadReport::default()
         };
-        routing.handle_worker(NOW, WorkerId(0), WorkerEvent::Load(full));
+        routing.handle_worker(NOW, WorkerId(0), WorkerEvent::Load(over_half_full));
         let prompt = media(routing, modality, [0]);
         assert!(!starts(routing, &showing(&prompt)));
     }
