@@ -27,7 +27,8 @@ impl SpeedProbes {
     pub(super) fn admit(&mut self, view: View<'_>, entry: &Entry, choice: &Decision, ttft: Micros) -> bool {
         let is_near = |deadline: Micros| ttft > deadline && ttft.0 / MISS_FACTOR_MAX <= deadline.0;
         let worker = view.worker(choice.prefill_worker(), entry.claim.class, "");
-        let is_idle = worker.is_some_and(|worker| worker.load.in_flight() == 0);
+        // A worker with recent prefills has clients that a probe would make late, and the router learns from those.
+        let is_idle = worker.is_some_and(|worker| worker.load.in_flight() == 0 && worker.load.own_idle >= ttft);
         if !view.learns_speeds() || !is_idle || !entry.claim.deadline.is_some_and(is_near) {
             return false;
         }

@@ -2,7 +2,7 @@
 
 use cairn_routing::{Action, Claim, Micros, RequestEvent, RequestFacts, ResponseEvent, Routing, Sent, Setting};
 
-use crate::fixtures::{cold, core, keys, ms, request, served, workers};
+use crate::fixtures::{Drive, cold, core, keys, ms, request, served, workers};
 
 /// Offers a prompt every second, for which a new router predicts about 1.6 s. Returns which ones were sent.
 fn sent(routing: &mut Routing, deadline: Micros, prefill: Micros) -> Vec<bool> {
@@ -37,7 +37,7 @@ fn count(sent: &[bool]) -> usize {
 #[test]
 fn prompts_that_meet_their_deadline_are_soon_served() {
     let sent = sent(&mut core(1, &workers(2)), ms(800), ms(400));
-    assert_eq!(sent[..5], [false, false, false, false, true]);
+    assert_eq!(sent[..4], [false; 4]);
     assert_eq!(count(&sent[60..]), 140, "{sent:?}");
 }
 
@@ -54,4 +54,22 @@ fn no_probe_is_sent_if_it_could_not_help() {
     let routing = &mut core(1, &workers(2));
     routing.configure(Setting::LearnSpeeds(false)).unwrap();
     assert_eq!(count(&sent(routing, ms(800), ms(400))), 0);
+}
+
+#[test]
+fn no_probe_delays_the_requests_of_others() {
+    let routing = &mut core(1, &workers(1));
+    let claim = Claim {
+        deadline: Some(ms(800)),
+        ..Claim::default()
+    };
+    for second in 1..100 {
+        let now = ms(1_000 * second);
+        let (_, mut ticket) = routing.send(now, &request(50), &cold);
+        routing.handle_response(now.plus(ms(20)), &mut ticket, ResponseEvent::FirstToken);
+        routing.handle_end(now.plus(ms(20)), ticket, served(1));
+
+        let action = routing.handle_request(now.plus(ms(500)), &request(30_000), &cold, RequestEvent::Arrived(claim));
+        assert!(matches!(action, Action::Refuse(_)), "{second}");
+    }
 }
