@@ -403,8 +403,13 @@ impl Ledger {
     pub(crate) fn set_slow_upload(&mut self, id: ReservationId, is_slow: bool) {
         let Some(found) = self.entries.get_mut(id) else { return };
         let was_slow = std::mem::replace(&mut found.is_slow_upload, is_slow);
-        let worker = &mut self.workers[found.slot.at()];
+        let slot = found.slot;
+        let worker = &mut self.workers[slot.at()];
         worker.slow_uploads = worker.slow_uploads - u32::from(was_slow) + u32::from(is_slow);
+        if is_slow {
+            // No prefill can stall a response that hasn't begun.
+            self.unfollow(slot, id);
+        }
     }
 
     /// Applies an engine's load report.
