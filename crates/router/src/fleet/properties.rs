@@ -99,6 +99,8 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
 pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {
     let (api, engine_type) = (EngineApi::new(engine, upstream, TIMEOUT), engine.engine_type());
     let metrics = match engine.dialect().routes.settings_need_metrics {
+        // TensorRT-LLM shows its ranks only there.
+        false if needs_sizes => EngineMetrics::read(&api, engine_type).await.ok().flatten(),
         false => None,
         true if needs_sizes => EngineMetrics::read(&api, engine_type).await.ok()?,
         true if engine.is_registered() => return Settings::read_version(&api).await.ok(),
