@@ -23,8 +23,8 @@ pub(super) struct Ending {
     member: Vec<u8>,
     is_message: bool,
     has_stop_reason: bool,
-    /// Whether the status says that the response is still to come.
-    is_pending: bool,
+    /// Whether the response names a reason to have no output: it is still to come, or was refused or filtered.
+    may_be_empty: bool,
     /// The JSON of the output, if that is short.
     output: Vec<u8>,
     fault: Option<Fault>,
@@ -50,7 +50,7 @@ impl Ending {
             member: Vec::new(),
             is_message: false,
             has_stop_reason: false,
-            is_pending: false,
+            may_be_empty: false,
             output: Vec::new(),
             fault: None,
         }
@@ -94,13 +94,13 @@ impl Ending {
         self.fault.clone().or(lacks_reason.then_some(Fault::ABORT))
     }
 
-    /// Whether the response is over, and has no output.
+    /// Whether the response has no output, and names no reason for that.
     pub(super) fn is_blank(&self) -> bool {
         fn are_blank(items: &Value) -> bool {
             let is_blank = |item: &Value| item["text"] == "" || are_blank(&item["content"]);
             items.as_array().is_some_and(|items| items.iter().all(is_blank))
         }
-        !self.is_pending && serde_json::from_slice(&self.output).is_ok_and(|items| are_blank(&items))
+        !self.may_be_empty && serde_json::from_slice(&self.output).is_ok_and(|items| are_blank(&items))
     }
 
     /// Returns the number of bytes up to the next quote or backslash in a string, including that byte.
@@ -130,10 +130,11 @@ impl Ending {
                 b"\"type\"" => self.is_message = value == b"\"message\"",
                 b"\"stop_reason\"" => {
                     self.has_stop_reason = value != b"null";
+                    self.may_be_empty |= value == b"\"refusal\"";
                     self.fault = self.fault.take().or(text.and_then(Fault::of_reason));
                 }
                 b"\"status\"" => {
-                    self.is_pending = matches!(value, b"\"queued\"" | b"\"in_progress\"");
+                    self.may_be_empty |= matches!(value, b"\"queued\"" | b"\"in_progress\"" | b"\"incomplete\"");
                     self.fault = self.fault.take().or(text.and_then(Fault::of_reason));
                 }
                 // An output that was cut off is no JSON, and so isn't blank.
@@ -194,6 +195,8 @@ mod tests {
                 true,
             ),
             (json!({"status": "queued", "output": []}), false),
+            (json!({"status": "incomplete", "output": []}), false),
+            (json!({"stop_reason": "refusal", "content": []}), false),
             (json!({"content": [{"type": "text", "text": ""}]}), true),
             (json!({"content": [{"type": "text", "text": "a"}]}), false),
             (json!({"content": [{"type": "tool_use", "input": {}}]}), false),

@@ -8,6 +8,16 @@ use crate::api::StreamFormat;
 /// The data of the last event of a chat or a text completion.
 pub(crate) const DONE: &[u8] = b"[DONE]";
 
+/// The events that begin a stream of `/v1/responses` or `/v1/messages`, and those that end one.
+pub(super) const FIRST_TYPES: [&str; 2] = ["response.created", "message_start"];
+pub(super) const LAST_TYPES: [&str; 5] = [
+    "message_stop",
+    "response.completed",
+    "response.incomplete",
+    "response.failed",
+    "response.cancelled",
+];
+
 /// A parsed server-sent event.
 pub(crate) struct Event<'a> {
     pub name: Option<&'a [u8]>,
@@ -52,18 +62,37 @@ impl<'a> Event<'a> {
         std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()
     }
 
-    /// Whether a `message_delta` has a stop reason, or else `null`. `None` for other events.
+    /// Whether a `message_delta` has a stop reason. `None` for other events.
     pub(super) fn has_stop_reason(&self) -> Option<bool> {
         if self.name? != b"message_delta" {
             return None;
         }
-        Some(!self.last_value(b"\"stop_reason\":")?.starts_with(b"null"))
+        let reason = self.last_value(b"\"stop_reason\":");
+        Some(reason.is_some_and(|reason| !reason.starts_with(b"null")))
     }
 
-    /// Whether a chunk ends a choice.
-    pub(super) fn has_finish_reason(&self) -> bool {
-        let value = self.last_value(b"\"finish_reason\":");
-        matches!(value, Some([b'"', first, ..]) if *first != b'"')
+    /// Whether the event says why the response may have no token.
+    pub(super) fn explains_no_output(&self) -> bool {
+        let reason = self.last_value(b"\"stop_reason\":");
+        self.has_type(&["response.incomplete"]) || reason.is_some_and(|reason| reason.starts_with(b"\"refusal\""))
+    }
+
+    /// Whether the event has one of these names. Some servers write the name only into the data, as its `type`.
+    pub(super) fn has_type(&self, types: &[&str]) -> bool {
+        types.iter().any(|wanted| match self.name {
+            Some(name) => name == wanted.as_bytes(),
+            None => memmem::find_iter(self.data, wanted.as_bytes())
+                .any(|at| self.data[..at].ends_with(b"\"") && self.data[at + wanted.len()..].starts_with(b"\"")),
+        })
+    }
+
+    /// The number of choices that a chunk ends.
+    pub(super) fn finish_reasons(&self) -> usize {
+        const KEY: &[u8] = b"\"finish_reason\":";
+        let values = memmem::find_iter(self.data, KEY).map(|at| self.data[at + KEY.len()..].trim_ascii_start());
+        values
+            .filter(|value| matches!(value, [b'"', first, ..] if *first != b'"'))
+            .count()
     }
 
     /// Whether the API's SDK raises an exception for this event, which has an error.
@@ -89,8 +118,7 @@ impl<'a> Event<'a> {
             Some(b"ping" | b"response.created" | b"response.queued" | b"response.in_progress") => Kind::Announcement,
             Some(b"message_start" | b"content_block_start") => Kind::Opening,
             Some(b"content_block_stop" | b"message_delta" | b"error") => Kind::Closing,
-            Some(b"message_stop" | b"response.completed" | b"response.incomplete") => Kind::Last,
-            Some(b"response.failed" | b"response.cancelled") => Kind::Last,
+            Some(_) if self.has_type(&LAST_TYPES) => Kind::Last,
             Some(name) if name.ends_with(b".added") => Kind::Opening,
             Some(name) if name.ends_with(b".done") => Kind::Closing,
             Some(_) => Kind::Output,

@@ -96,7 +96,11 @@ impl Fault {
 pub(super) fn error_in(value: &Value) -> Option<&Value> {
     let abort = &value["meta_info"]["finish_reason"];
     let mut errors = [&value["error"], &value["response"]["error"]].into_iter();
-    let nested = errors.find(|error| error.is_object() || error.as_str().is_some_and(|text| !text.is_empty()));
+    let nested = errors.find(|error| match error {
+        Value::Object(members) => !members.is_empty(),
+        Value::String(text) => !text.is_empty(),
+        _ => false,
+    });
     let flat = (value["object"] == "error" || value["type"] == "error").then_some(value);
     nested.or(flat).or(abort["status_code"].is_number().then_some(abort))
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::choices::{Choices, Output};
 use super::ending::Ending;
 use super::error_event::error_event;
-use super::event::{Event, Kind};
+use super::event::{Event, FIRST_TYPES, Kind, LAST_TYPES};
 use super::fault::Fault;
 use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
@@ -74,6 +74,10 @@ pub(crate) struct SseReader {
     has_last_event: bool,
     /// Whether a `message_delta` had a stop reason; `None` before the first.
     has_stop_reason: Option<bool>,
+    /// Whether the stream has its API's events, but not yet the one that ends a response.
+    lacks_last_type: bool,
+    /// Whether the stream has named a reason to have no output.
+    may_lack_token: bool,
     /// Number of choices without a finish reason, if the stream is whole without `[DONE]` once there are none.
     pub(super) open_choices: Option<u32>,
     pub stage: Stage,
@@ -242,7 +246,7 @@ impl SseReader {
         let rest = self.read_partial();
         self.has_last_event |= match self.format {
             StreamFormat::Chunks => self.open_choices == Some(0),
-            StreamFormat::Responses | StreamFormat::Messages => !self.has_names,
+            StreamFormat::Responses | StreamFormat::Messages => !self.lacks_last_type && self.stage == Stage::Output,
             StreamFormat::Unknown => true,
         };
         self.in_long_event &= !self.has_last_event;
@@ -271,6 +275,9 @@ impl SseReader {
             self.read_usage(bytes);
             return true;
         };
+        if !self.has_names && self.format.has_named_events() {
+            self.lacks_last_type |= event.name.is_some() || (self.events == 0 && event.has_type(&FIRST_TYPES));
+        }
         self.has_names |= event.name.is_some();
         if self.format == StreamFormat::Responses {
             self.next_number = event.number().unwrap_or(self.next_number).saturating_add(1);
@@ -314,17 +321,23 @@ impl SseReader {
     /// Records what an event shows of the end, other than a fault that it names. `usage` is the event's.
     fn note_end(&mut self, event: &Event<'_>, kind: Kind, usage: Option<Usage>) {
         if let Some(open) = &mut self.open_choices {
-            *open = open.saturating_sub(event.has_finish_reason().into());
+            *open = open.saturating_sub(u32::try_from(event.finish_reasons()).unwrap_or(u32::MAX));
         }
+        if !self.format.has_named_events() {
+            return;
+        }
+
         self.has_stop_reason = self.has_stop_reason.max(event.has_stop_reason());
-        if kind != Kind::Last || self.fault.is_some() || !self.format.has_named_events() {
+        self.may_lack_token |= self.stage < Stage::Output && event.explains_no_output();
+        self.lacks_last_type &= !event.has_type(&LAST_TYPES);
+        if kind != Kind::Last || self.fault.is_some() {
             return;
         }
 
         // After an abort, vLLM has no stop reason. Even a model that stops at once generates a token.
         let tokens = usage.or(self.usage).and_then(|usage| usage.completion_tokens);
-        let lacks_token = self.needs_token && self.stage < Stage::Output && tokens == Some(0);
-        if self.has_stop_reason == Some(false) || lacks_token {
+        let lacks_token = self.needs_token && !self.may_lack_token && self.stage < Stage::Output && tokens == Some(0);
+        if self.has_stop_reason == Some(false) || lacks_token || self.lacks_last_type {
             self.fault = Some(Fault::ABORT);
         }
     }
@@ -567,6 +580,66 @@ mod tests {
             assert!(out.starts_with("data: xxx"));
             assert!(out.contains("[DONE]"));
         }
+    }
+
+    /// Whether a stream that ends properly after these events counts as whole.
+    fn is_whole(format: StreamFormat, events: &[String]) -> bool {
+        let mut reader = SseReader::new(format, false);
+        reader.needs_whole = true;
+        reader.needs_token = true;
+        reader.open_choices = Some(2);
+        reader.push(events.concat().into());
+        reader.finish();
+        reader.has_last_event && reader.fault.is_none()
+    }
+
+    #[test]
+    fn stream_is_whole_only_with_the_last_event_of_its_api() {
+        use StreamFormat::{Chunks, Messages, Responses};
+        let bare = |kind: &str, rest: &str| format!("data: {{\"type\":\"{kind}\"{rest}}}\n\n");
+        let named = |kind: &str, rest: &str| format!("event: {kind}\n{}", bare(kind, rest));
+        let done = || "data: [DONE]\n\n".to_owned();
+
+        for event in [&bare as &dyn Fn(&str, &str) -> String, &named] {
+            let begun = [
+                event("response.created", ""),
+                event("response.output_text.delta", r#","delta":"a""#),
+            ];
+            let completed = || event("response.completed", "");
+            for (end, expected) in [
+                (vec![completed()], true),
+                (vec![completed(), done()], true),
+                (vec![done()], false),
+                (vec![], false),
+            ] {
+                assert_eq!(is_whole(Responses, &[&begun[..], &end].concat()), expected, "{end:?}");
+            }
+        }
+        for format in [Responses, Messages] {
+            assert!(!is_whole(format, &[": ping\n\n".into()]));
+        }
+
+        for (delta, tokens, expected) in [
+            (r#"{"stop_reason":"end_turn"}"#, 1, true),
+            (r#"{"stop_reason":"end_turn"}"#, 0, false),
+            (r#"{"stop_reason":"refusal"}"#, 0, true),
+            ("{}", 1, false),
+        ] {
+            let end = format!(r#","delta":{delta},"usage":{{"input_tokens":5,"output_tokens":{tokens}}}"#);
+            let events = [
+                named("message_start", ""),
+                named("message_delta", &end),
+                named("message_stop", ""),
+            ];
+            assert_eq!(is_whole(Messages, &events), expected, "{end}");
+        }
+
+        let both = r#"data: {"choices":[{"text":"a","finish_reason":"stop"},{"text":"b","finish_reason":"stop"}]}"#;
+        assert!(is_whole(Chunks, &[format!("{both}\n\n")]));
+        assert!(!is_whole(
+            Chunks,
+            &[format!("{}\n\n", both.replacen("\"stop\"", "null", 1))]
+        ));
     }
 
     #[test]

@@ -108,7 +108,14 @@ impl PassedResponse {
             strip_usage: passed.strip_usage,
             needs_whole,
         };
-        let mut reader = ResponseReader::new(expected, head.status, &head.headers);
+
+        // Some proxies label every response as a stream.
+        let is_one_body = needs_whole && passed.parsed.is_some_and(|parsed| !parsed.streamed);
+        let mut reader = if is_one_body {
+            ResponseReader::new(expected, head.status, &http::HeaderMap::new())
+        } else {
+            ResponseReader::new(expected, head.status, &head.headers)
+        };
         reader.allow_missing_done();
         let is_filtered = (passed.strip_usage || needs_whole) && reader.has_events();
         if is_filtered {
