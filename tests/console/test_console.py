@@ -5,7 +5,6 @@ import os
 import pty
 import re
 import select
-import shutil
 import struct
 import subprocess
 import termios
@@ -20,53 +19,17 @@ from urllib.request import Request, urlopen
 
 import pyte
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from client import get, post
 from cluster import LOG, chat, engine
 from made_up import fleet, history, queue
-from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
-from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, chromium_options, wait_until
+from playwright.sync_api import Browser, Locator, Route, expect
+from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, wait_until
+from watched import CANARY, TOKEN, Watched, row
 
 # Routers rightly call an engine slow if it gets too little CPU on a busy machine.
 SERVES = re.compile("Ready|Slow")
-IMAGES = ROOT / "docs" / "images"
-CANARY = "canary-in-a-prompt-7f3a"
-TOKEN = "canary-operator-token-91c5-0123456789"
 # Time that a picture's charts cover.
 PICTURE_S = 280
-
-
-class Watched:
-    """A page that collects console errors and requests to other origins."""
-
-    def __init__(self, browser: Browser, router: str, scheme: str = "light", width: int = 1440) -> None:
-        context = browser.new_context(viewport={"width": width, "height": 900}, color_scheme="dark" if scheme == "dark" else "light")
-        self.page: Page = context.new_page()
-        self.page.set_default_timeout(1_000 * HANG_SECONDS)
-        self.router = router
-        self.problems: list[str] = []
-        self.page.on("console", lambda message: self.problems.append(message.text) if message.type in ("error", "warning") else None)
-        self.page.on("pageerror", lambda error: self.problems.append(str(error)))
-        self.page.on("request", lambda request: None if request.url.startswith(f"{router}/cairn/") else self.problems.append(request.url))
-
-    def open(self, view: str = "") -> Page:
-        self.page.goto(f"{self.router}/cairn/console{view}")
-        return self.page
-
-    def check(self, secrets: bool = True) -> None:
-        """No error, no foreign request, no violation of accessibility rules, and none of the secrets."""
-        assert not self.problems, self.problems
-        results = Axe().run(self.page)
-        assert results.violations_count == 0, results.generate_report()
-        if secrets:
-            text = self.page.content() + self.page.url
-            assert CANARY not in text and TOKEN not in text
-
-    def picture(self, name: str, height: int = 900) -> None:
-        path = IMAGES / f"console-{name}.png"
-        self.page.screenshot(path=path, clip={"x": 0, "y": 0, "width": 1440, "height": height})
-        if shutil.which("pngquant"):
-            subprocess.run(["pngquant", "--force", "--ext", ".png", "--speed", "1", str(path)], check=True)
 
 
 class Terminal:
@@ -102,10 +65,6 @@ class Terminal:
         os.write(self.terminal, keys)
 
 
-def row(page: Page, text: str) -> Locator:
-    return page.locator("tbody tr", has_text=text)
-
-
 def talk(router: str, end: threading.Event, number: int) -> None:
     """Holds conversations with a common system prompt."""
     system = {"role": "system", "content": f"{CANARY} You are a patient guide to the mountains. " * 40}
@@ -121,21 +80,6 @@ def talk(router: str, end: threading.Event, number: int) -> None:
             messages.append({"role": "assistant", "content": "It is a walk of two hours."})
             if end.wait(0.2):
                 return
-
-
-@pytest.fixture(scope="module")
-def chromium():
-    expect.set_options(timeout=1_000 * HANG_SECONDS)
-    with sync_playwright() as playwright, playwright.chromium.launch(**chromium_options()) as launched:
-        yield launched
-
-
-@pytest.fixture
-def browser(chromium):
-    """Closes a test's pages. They would go on polling and drawing."""
-    yield chromium
-    for context in chromium.contexts:
-        context.close()
 
 
 @pytest.fixture(scope="module")

@@ -1,15 +1,17 @@
 // The console: reads the router's routes every few seconds, and shows one of the views.
 import { Component, Fragment, html, render } from "./html.js";
-import { Denied, dropToken, get, hasToken, setToken } from "./api.js";
-import { Chart } from "./chart.js";
-import { Badge, decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns, workerColumns } from "./columns.js";
+import { Denied, dropToken, get, hasToken } from "./api.js";
+import { decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns } from "./columns.js";
 import { Decision, requestsOf } from "./decision.js";
 import { Findings } from "./findings.js";
 import { Queue } from "./queue.js";
 import { Savings } from "./savings.js";
+import { SignIn } from "./sign_in.js";
+import { Summary } from "./summary.js";
 import { Table } from "./table.js";
 import { Traffic } from "./traffic.js";
-import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short, stateOf, syncOf } from "./format.js";
+import { Workers } from "./workers.js";
+import { count, duration } from "./format.js";
 
 const POLL_MS = 2_000;
 const HISTORY_MS = 5_000;
@@ -41,8 +43,6 @@ const choose = (name, value, choices, change) => html`<label class="setting">
     ${choices.map(([value, label]) => html`<option value=${value}>${label}</option>`)}
   </select>
 </label>`;
-
-const sum = (samples, key) => samples.reduce((total, sample) => total + sample[key], 0);
 
 class App extends Component {
   constructor() {
@@ -257,136 +257,7 @@ class App extends Component {
     if (view === "savings") return html`<${Savings} savings=${state.savings} recent=${state.recentSavings} />`;
     if (view === "traffic") return html`<${Traffic} traffic=${state.traffic} />`;
     if (view === "queue") return html`<${Queue} queue=${state.queue} range=${state.range} colours=${state.colours} />`;
-    return this.workers(state);
-  }
-
-  workers({ fleet, text, pool, only, worker }) {
-    const words = text.toLowerCase().split(/\s+/).filter(Boolean);
-    const states = Map.groupBy(fleet.workers, stateOf);
-    const matches = (row) => {
-      const all = `${row.worker} ${row.pool} ${row.host} ${row.role} ${row.engine} ${row.group ?? ""}`.toLowerCase();
-      const right = only === "" || (only === "inexact" ? row.sync_state !== "exact" : stateOf(row) === only);
-      return right && (pool === "" || row.pool === pool) && words.every((word) => all.includes(word));
-    };
-    const rows = fleet.workers.filter(matches);
-    const inexact = fleet.workers.filter((row) => row.sync_state !== "exact").length;
-    const busiest = Math.max(1, ...fleet.workers.map((row) => row.in_flight));
-    const choice = (name, label, number) => html`<button type="button" aria-pressed=${only === name ? "true" : "false"} onClick=${() => this.setState({ only: name })}>
-      ${label} <span class="dim">${count(number)}</span>
-    </button>`;
-    const opened = fleet.workers.find((row) => row.id === worker);
-    return html`<section class="page">
-      <div class="bar-of-tools">
-        <h2>Workers</h2>
-        <input id="filter" type="search" placeholder="Filter by name, host or role ( / )" aria-label="Filter workers" value=${text} onInput=${(event) => this.setState({ text: event.target.value })} />
-        ${fleet.pools.length > 1 && html`<select aria-label="Pool" value=${pool} onChange=${(event) => this.setState({ pool: event.target.value })}>
-          <option value="">All pools</option>
-          ${fleet.pools.map((row) => html`<option value=${row.pool}>${row.pool || "unknown"} (${row.ready} of ${row.workers} ready)</option>`)}
-        </select>`}
-        <div class="choices" role="group" aria-label="State">
-          ${choice("", "All", fleet.workers.length)}
-          ${Object.keys(STATES).filter((name) => states.has(name) || only === name).map((name) => choice(name, STATES[name][1], states.get(name)?.length ?? 0))}
-          ${(inexact > 0 || only === "inexact") && choice("inexact", "Inexact cache data", inexact)}
-        </div>
-        <span class="hint" role="status">${rows.length < fleet.workers_total ? `${count(rows.length)} of ${count(fleet.workers_total)} shown` : ""}</span>
-      </div>
-      <div class="split">
-        <${Table} label="Workers" columns=${workerColumns(busiest)} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => this.setState({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
-        ${opened && html`<${Worker} key=${opened.id} row=${opened} close=${() => this.closeWorker()} />`}
-      </div>
-    </section>`;
-  }
-}
-
-class Worker extends Component {
-  componentDidMount() {
-    this.button.focus();
-  }
-
-  render({ row, close }) {
-    const meaning = (table, name) => html`<${Badge} table=${table} name=${name} /><p class="hint">${look(table, name)[2]}</p>`;
-    const { draining } = row;
-    const facts = [
-      ["State", meaning(STATES, stateOf(row))],
-      ["Cache data", meaning(SYNC, syncOf(row))],
-      ["Pool", row.pool || "unknown"],
-      ["Engine", `${row.engine}${row.host && ` on ${row.host}`}`],
-      ...(row.group ? [["Group", `${row.group}, whose ranks step and drain together`]] : []),
-      ["Role", row.role],
-      ["Requests", `${count(row.in_flight)} in flight, ${count(row.waiting)} of them waiting`],
-      ["GPU cache", `${count(row.gpu_tokens)}${row.gpu_capacity_tokens ? ` of ${count(row.gpu_capacity_tokens)}` : ""} tokens`],
-      ["CPU cache", `${count(row.cpu_tokens)} tokens`],
-      ["Shared storage", `${count(row.shared_tokens)} tokens`],
-      [draining ? "End the drain" : "Drain", html`<code>cairn drain ${draining && "--undo "}${row.worker}</code>`],
-    ];
-    return html`<aside aria-label="Worker">
-      <button type="button" class="close" aria-label="Close" ref=${(button) => (this.button = button)} onClick=${close}>×</button>
-      <h3>${row.worker}</h3>
-      <dl>${facts.map(([name, value]) => html`<${Fragment}><dt>${name}</dt><dd>${value}</dd><//>`)}</dl>
-    </aside>`;
-  }
-}
-
-function Summary({ fleet, samples, stepMs, range, colours }) {
-  const shown = samples.filter((sample) => sample.at_ms > fleet.at_ms - range * 60_000);
-  const minute = samples.slice(-Math.ceil(60_000 / stepMs));
-  const seconds = (minute.length * stepMs) / 1_000;
-  const times = shown.map((sample) => sample.at_ms / 1_000);
-  const span = [fleet.at_ms / 1_000 - range * 60, fleet.at_ms / 1_000];
-  const share = (part, whole) => shown.map((sample) => (sample[whole] ? sample[part] / sample[whole] : null));
-  const ready = fleet.workers.filter((row) => row.state === "ready").length;
-  const failing = fleet.workers.filter((row) => look(STATES, row.state)[0] === "bad").length;
-  const reported = sum(minute, "reported_prompt_tokens");
-  const hits = reported ? sum(minute, "reported_cached_tokens") / reported : sum(minute, "predicted_tokens") / sum(minute, "prompt_tokens");
-  // Both lines cover the same requests. Only where engines report nothing does the prediction cover all.
-  const predicted = sum(shown, "reported_prompt_tokens") ? share("reported_predicted_tokens", "reported_prompt_tokens") : share("predicted_tokens", "prompt_tokens");
-  const tiles = [
-    ["Workers ready", html`${count(ready)}<small> of ${count(fleet.workers_total)}</small>`, failing ? html`<span class="bad">${count(failing)} failing</span>` : "none failing"],
-    ["Requests / s", seconds ? (sum(minute, "requests") / seconds).toFixed(1) : NONE, `${count(fleet.in_flight)} in flight`],
-    ["Tokens reused", percent(hits), `of ${short(reported || sum(minute, "prompt_tokens"))} a minute`],
-    ["Failed requests", count(sum(minute, "failures")), "in the last minute"],
-  ];
-  // With targets, the failed requests are among the missed ones.
-  if (sum(samples, "target_requests")) {
-    const [all, met] = [sum(minute, "target_requests"), sum(minute, "requests_in_time")];
-    tiles.pop();
-    tiles.unshift(["SLO attainment", percent(met / all), `${count(all - met)} missed, ${count(sum(minute, "failures"))} failed`]);
-  }
-  return html`<section class="summary" aria-label="Summary">
-    <dl class="tiles">
-      ${tiles.map(([name, value, more]) => html`<div><dt>${name}</dt><dd>${value}</dd><dd class="more">${more}</dd></div>`)}
-    </dl>
-    <${Chart} label="Prompt tokens reused" theme=${colours} times=${times} span=${span} format=${percent} max=${1} series=${[
-      { label: "reported", colour: "a", values: share("reported_cached_tokens", "reported_prompt_tokens") },
-      { label: "predicted", colour: "b", dashed: true, values: predicted },
-    ]} />
-    <${Chart} label=${fleet.has_batch_class ? "TTFT without batch classes" : "Time to first token (TTFT)"} theme=${colours} times=${times} span=${span} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
-      { label: "p50", colour: "a", values: shown.map((sample) => sample.ttft_p50_ms) },
-      { label: "p95", colour: "c", values: shown.map((sample) => sample.ttft_p95_ms) },
-    ]} />
-  </section>`;
-}
-
-class SignIn extends Component {
-  render({ wrong, done }) {
-    const submit = (event) => {
-      event.preventDefault();
-      const token = event.target.elements.token.value.trim();
-      if (token) {
-        setToken(token);
-        done();
-      }
-    };
-    return html`<main class="sign-in">
-      <form onSubmit=${submit}>
-        <h1><img src="console/icon.svg" alt="" width="24" height="24" />Cairn</h1>
-        <label for="token">Operator token</label>
-        <input id="token" name="token" type="password" autocomplete="off" autofocus required aria-describedby="about" />
-        ${wrong && html`<p class="bad" role="alert">The router doesn't accept this token.</p>`}
-        <button type="submit" class="primary">Sign in</button>
-        <p id="about" class="hint">A line of the router's <code>operator_token_file</code>, or of its <code>cluster_token_file</code> if it has none. This tab keeps it until it is closed.</p>
-      </form>
-    </main>`;
+    return html`<${Workers} ...${state} set=${(change) => this.setState(change)} close=${() => this.closeWorker()} />`;
   }
 }
 
