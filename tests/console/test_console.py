@@ -194,7 +194,7 @@ def test_savings_show_tiers_and_causes(browser: Browser, up: Role) -> None:
     watched.page.route(re.compile(r"/cairn/savings(\?|$)"), lambda route: route.fulfill(body=body, content_type="application/json"))
     tiers, causes = (watched.open("#savings").locator(".shares").nth(at) for at in range(2))
     expect(tiers).to_contain_text(re.compile(r"GPU\s*60 %, 120 tokens\s*Shared tier\s*40 %, 80 tokens"))
-    expect(causes).to_contain_text(re.compile(r"system prompt\s*75 %, 600 tokens, 3.00 s\s*new text\s*25 %"))
+    expect(causes).to_contain_text(re.compile(r"system prompt\s*75 %, 600 tokens, 3.00 s\s*Remedy: fix it\s*new text\s*25 %"))
     watched.check()
 
 
@@ -302,12 +302,13 @@ def test_thousand_workers(browser: Browser, up: Role, pytestconfig) -> None:
 
 def test_findings_have_the_colour_of_their_severity(browser: Browser, up: Role) -> None:
     severities = ["error", "warning", "note", "note"]
-    findings = [{"severity": each, "pool": "qwen", "worker": "", "problem": "a problem", "change": "a remedy"} for each in severities]
+    finding = {"check": "slow", "pool": "qwen", "worker": "", "problem": "a problem", "change": "a remedy"}
+    findings = [finding | {"severity": each} for each in severities]
     body = json.dumps(fleet(8) | {"findings": findings})
     for scheme in ("dark", "light"):
         watched = Watched(browser, up.ready["routers"][0], scheme)
         watched.page.route(re.compile("/cairn/fleet"), lambda route: route.fulfill(body=body, content_type="application/json"))
-        lines = watched.open().locator(".alert")
+        lines = watched.open().locator(".alert:visible")
         expect(lines).to_contain_text(["Error", "Warning", "Note", "1 more"])
         error, warning, note, rest = lines.evaluate_all("(all) => all.map((it) => getComputedStyle(it).backgroundColor)")
         assert len({error, warning, note}) == 3 and rest == note

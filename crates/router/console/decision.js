@@ -71,15 +71,17 @@ const columns = (decision, longest) => [
     key: "why",
     label: "Why no hit",
     hint: "Why the worker has nothing of the prompt cached",
-    width: "420px",
-    least: "160px",
-    cell: (row) => {
-      const why = row.why_zero ?? [];
-      const text = why.map((reason) => `${words(reason.why)}: ${reason.advice}`).join(" · ");
-      return html`<span class="dim" title=${text}>${text}</span>`;
-    },
+    width: "240px",
+    least: "150px",
+    cell: (row) => html`<span class="dim">${(row.why_zero ?? []).map((reason) => words(reason.why)).join(", ")}</span>`,
   },
 ];
+
+/** Each reason for a miss once, with what to do. */
+function advice(candidates) {
+  const reasons = candidates.flatMap((row) => row.why_zero ?? []);
+  return [...new Set(reasons.map((reason) => `${words(reason.why)}: ${reason.advice}`))];
+}
 
 const tiers = (row) =>
   `GPU ${row.gpu_tokens}, CPU ${row.cpu_tokens}, shared ${row.shared_tokens}, other workers ${row.peer_tokens}`;
@@ -163,5 +165,6 @@ export function Decision({ decision }) {
       sort="cost_ms"
       marked=${(row) => (row.worker === decision.chosen ? "marked" : "")}
     />
+    ${advice(candidates).map((text) => html`<p class="hint advice">${text}</p>`)}
   </section>`;
 }

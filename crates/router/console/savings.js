@@ -8,16 +8,17 @@ const TIERS = { gpu: "GPU", cpu: "CPU tier", peer: "Another engine", shared: "Sh
 
 const total = (rows, key) => rows.reduce((sum, row) => sum + (row[key] ?? 0), 0);
 
-/** `parts`: [{ label, hint, tokens, more }]. Each gets a bar with its share of all tokens. */
+/** `parts`: [{ label, remedy, tokens, more }]. Each gets a bar with its share of all tokens. */
 function Shares({ label, period, parts, none }) {
   const all = total(parts, "tokens");
   return html`<figure class="chart shares">
     <figcaption><strong>${label}</strong><span class="at">${all ? period : none}</span></figcaption>
     <dl>
-      ${parts.filter((part) => part.tokens > 0).map((part) => html`<div title=${part.hint}>
+      ${parts.filter((part) => part.tokens > 0).map((part) => html`<div>
         <dt>${part.label}</dt>
         <dd class="meter" aria-hidden="true"><i style=${{ width: `${(100 * part.tokens) / all}%` }}></i></dd>
-        <dd>${percent(part.tokens / all)}, ${short(part.tokens)} tokens${part.more}</dd>
+        <dd class="amount">${percent(part.tokens / all)}, ${short(part.tokens)} tokens${part.more}</dd>
+        ${part.remedy && html`<dd class="hint">Remedy: ${part.remedy}</dd>`}
       </div>`)}
     </dl>
   </figure>`;
@@ -28,7 +29,7 @@ const tiers = (accounts) =>
 
 function causes(accounts) {
   const byCause = Map.groupBy(accounts.flatMap((account) => account.computed ?? []), (row) => row.cause);
-  const part = (rows) => ({ label: rows[0].text, hint: rows[0].remedy || undefined, tokens: total(rows, "tokens"), more: `, ${duration(1_000 * total(rows, "seconds"))}` });
+  const part = (rows) => ({ label: rows[0].text, remedy: rows[0].remedy, tokens: total(rows, "tokens"), more: `, ${duration(1_000 * total(rows, "seconds"))}` });
   return [...byCause.values()].map(part).sort((a, b) => b.tokens - a.tokens);
 }
 

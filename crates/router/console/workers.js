@@ -1,6 +1,7 @@
 // The view of the workers: their table with its filters, and the details of one.
 import { Component, Fragment, html } from "./html.js";
 import { Badge, workerColumns } from "./columns.js";
+import { Finding } from "./findings.js";
 import { Table } from "./table.js";
 import { STATES, SYNC, count, look, stateOf, syncOf } from "./format.js";
 
@@ -37,7 +38,7 @@ export function Workers({ fleet, text, pool, only, worker, set, close }) {
     </div>
     <div class="split">
       <${Table} label="Workers" columns=${workerColumns(busiest)} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => set({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
-      ${opened && html`<${Worker} key=${opened.id} row=${opened} close=${close} />`}
+      ${opened && html`<${Worker} key=${opened.id} row=${opened} findings=${(fleet.findings ?? []).filter((found) => found.worker === opened.worker)} close=${close} />`}
     </div>
   </section>`;
 }
@@ -47,7 +48,7 @@ class Worker extends Component {
     this.button.focus();
   }
 
-  render({ row, close }) {
+  render({ row, findings, close }) {
     const meaning = (table, name) => html`<${Badge} table=${table} name=${name} /><p class="hint">${look(table, name)[2]}</p>`;
     const { draining } = row;
     const facts = [
@@ -66,6 +67,7 @@ class Worker extends Component {
     return html`<aside aria-label="Worker">
       <button type="button" class="close" aria-label="Close" ref=${(button) => (this.button = button)} onClick=${close}>×</button>
       <h3>${row.worker}</h3>
+      ${findings.map((found) => html`<${Finding} found=${found} />`)}
       <dl>${facts.map(([name, value]) => html`<${Fragment}><dt>${name}</dt><dd>${value}</dd><//>`)}</dl>
     </aside>`;
   }

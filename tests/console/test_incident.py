@@ -1,0 +1,95 @@
+"""What the console shows when engines, the index or the router fail, and what an operator then does in it."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from client import get, post
+from cluster import LOG, engine
+from made_up import fleet, history
+from playwright.sync_api import Browser, Page, expect
+from testkit import Port, Role, cairn_binary, wait_until
+from watched import TOKEN, Watched, row
+
+BODY = {"prompt": "a", "max_tokens": 2}
+
+
+@pytest.fixture
+def own():
+    """`own(role)` returns its argument, and stops it after the test."""
+    with ExitStack() as stack:
+
+        def register(role: Role) -> Role:
+            stack.callback(role.stop)
+            return role
+
+        yield register
+
+
+@pytest.fixture(scope="module")
+def engine_url(start, tmp_path_factory) -> str:
+    return start(engine(tmp_path_factory.mktemp("engine"), "engine")).ready["http"]
+
+
+@pytest.fixture(scope="module")
+def url(start, engine_url: str, tmp_path_factory) -> str:
+    """A router that no test harms."""
+    return start(router(tmp_path_factory.mktemp("router"), engine_url)).ready["http"]
+
+
+def router(folder: Path, engine_url: str, settings: str = "", listen: str = "127.0.0.1:0") -> Role:
+    config = folder / "router.toml"
+    config.write_text(f'listen = "{listen}"\nname = "router-1"\ndata_dir = "{folder}/router"\n{settings}\n{LOG}')
+    role = Role("router", "--config", config, "--engine", engine_url)
+    wait_until("the router is ready", lambda: get(f"{role.ready['http']}/readyz").status == 200)
+    return role
+
+
+def answer(page: Page, path: str, body: object) -> None:
+    """Replaces the router's response at a path below /cairn/."""
+    page.route(re.compile(rf"/cairn/{path}(\?|$)"), lambda route: route.fulfill(body=json.dumps(body), content_type="application/json"))
+
+
+def tile(page: Page, name: str):
+    return page.locator(".tiles > div", has_text=name).locator("dd")
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
+def test_failed_engine_shows_the_remedy_of_doctor(browser: Browser, own, tmp_path: Path, fault: signal.Signals) -> None:
+    victim = own(engine(tmp_path, "engine"))
+    url = own(router(tmp_path, victim.ready["http"])).ready["http"]
+    watched = Watched(browser, url)
+    page = watched.open()
+    victim.process.send_signal(fault)
+    try:
+        finding = page.locator("body > .alert", has_text=victim.ready["http"])
+        expect(finding).to_be_visible()
+        shown = finding.locator(".remedy").inner_text().removeprefix("Remedy").strip()
+    finally:
+        victim.process.kill()
+    printed = subprocess.run([cairn_binary(), "doctor", "--router", url], capture_output=True, text=True).stdout
+    assert f"change: {shown}\n" in printed, printed
+    row(page, "Failing").click()
+    expect(page.get_by_role("complementary", name="Worker")).to_contain_text(shown)
+    watched.check()
+
+
+def test_every_remedy_can_be_read_as_text(browser: Browser, url: str) -> None:
+    finding = {"check": "slow", "severity": "error", "pool": "qwen", "worker": "", "problem": "a problem"}
+    watched = Watched(browser, url)
+    answer(watched.page, "fleet", fleet(8) | {"findings": [finding | {"change": f"<i>remedy {at}</i>"} for at in range(30)]})
+    page = watched.open()
+    expect(page.get_by_text("<i>remedy 0</i>")).to_be_visible()
+    page.get_by_text("27 more").click()
+    expect(page.get_by_text("<i>remedy 29</i>")).to_be_visible()
+    watched.check()
+
+    assert post(f"{url}/v1/completions", BODY, {"x-request-id": "missed"}).status == 200
+    reason = json.loads(get(f"{url}/cairn/decisions?id=missed").body)["decisions"][0]["candidates"][0]["why_zero"][0]
+    row(watched.open("#decisions"), "missed").click()
+    expect(page.locator(".advice").first).to_contain_text(reason["advice"])
