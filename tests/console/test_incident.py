@@ -93,3 +93,40 @@ def test_every_remedy_can_be_read_as_text(browser: Browser, url: str) -> None:
     reason = json.loads(get(f"{url}/cairn/decisions?id=missed").body)["decisions"][0]["candidates"][0]["why_zero"][0]
     row(watched.open("#decisions"), "missed").click()
     expect(page.locator(".advice").first).to_contain_text(reason["advice"])
+
+
+@pytest.fixture(scope="module")
+def cluster(start, engine_url: str) -> Role:
+    """Three index nodes and two routers."""
+    return start(Role("up", "--port", "0", "--engine", engine_url))
+
+
+@pytest.mark.parametrize("stopped", [3, 2], ids=["all_nodes", "majority"])
+def test_lost_index_has_a_banner_and_no_exact_cache(browser: Browser, cluster: Role, stopped: int) -> None:
+    watched = Watched(browser, cluster.ready["routers"][0])
+    page = watched.open()
+    banner = page.get_by_role("alert")
+    expect(row(page, "Exact")).to_have_count(1)
+    expect(banner).to_have_count(0)
+
+    nodes = [pid for name, pid in cluster.ready["pids"].items() if name.startswith("index")][:stopped]
+    for pid in nodes:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        expect(banner).to_contain_text(re.compile("lost the index.*Remedy"))
+        expect(row(page, "Outdated")).to_have_count(1)
+        expect(tile(page, "Workers ready").last).to_have_text("list is outdated")
+        watched.check()
+    finally:
+        for pid in nodes:
+            os.kill(pid, signal.SIGCONT)
+    expect(banner).to_have_count(0)
+    expect(row(page, "Exact")).to_have_count(1)
+
+
+def test_only_a_router_with_an_index_can_miss_it(browser: Browser, url: str) -> None:
+    page = Watched(browser, url).open()
+    expect(page.get_by_text("none failing")).to_be_visible()
+    expect(page.get_by_role("alert")).to_have_count(0)
+    answer(page, "fleet", fleet(0) | {"view": {"state": "absent", "node": "", "applied_index": 0, "age_ms": 60_000}})
+    expect(page.get_by_role("alert")).to_contain_text("hasn't reached the index")

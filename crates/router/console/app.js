@@ -4,6 +4,7 @@ import { Denied, dropToken, get, hasToken } from "./api.js";
 import { decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns } from "./columns.js";
 import { Decision, requestsOf } from "./decision.js";
 import { Findings } from "./findings.js";
+import { LostIndex, withOutdatedCaches } from "./lost_index.js";
 import { Queue } from "./queue.js";
 import { Savings } from "./savings.js";
 import { SignIn } from "./sign_in.js";
@@ -129,7 +130,7 @@ class App extends Component {
 
   async read() {
     const { view, opened, decision, paused, samples, queue } = this.state;
-    const reads = [get("fleet").then((fleet) => ({ fleet }))];
+    const reads = [get("fleet").then((fleet) => ({ fleet: withOutdatedCaches(fleet) }))];
     if (Date.now() - (this.historyAt ?? 0) >= HISTORY_MS) {
       const after = samples.at(-1)?.at_ms ?? 0;
       reads.push(
@@ -191,6 +192,7 @@ class App extends Component {
         ${hasToken() && html`<button type="button" onClick=${() => (dropToken(), this.setState({ denied: true, wrong: false, fleet: null }))}>Sign out</button>`}
       </header>
       ${state.problem && html`<p class="alert" role="alert">The router doesn't respond (${state.problem}). The page shows its last data.</p>`}
+      <${LostIndex} fleet=${fleet} />
       <${Findings} findings=${fleet.findings ?? []} />
       <main>
         ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">

@@ -74,6 +74,7 @@ export const SYNC = {
   mismatch: ["bad", "Mismatch", "The engine's blocks don't fit to the prompts: block size or hashing differ."],
   lease_lapsed: ["bad", "Agent silent", "The agent on the engine's host doesn't respond."],
   bounded: ["warn", "Bounded", "The cache is larger than the index accepts."],
+  outdated: ["warn", "Outdated", "This router has lost the index, so it doesn't learn what the engine caches or evicts."],
 };
 
 /** The index has one state for a replay and for a lost event socket. */

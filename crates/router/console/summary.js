@@ -1,6 +1,7 @@
 // The figures of the last minute, and the charts above every view.
 import { html } from "./html.js";
 import { Chart } from "./chart.js";
+import { hasLostIndex } from "./lost_index.js";
 import { NONE, STATES, count, duration, look, percent, roundDuration, short } from "./format.js";
 
 const sum = (samples, key) => samples.reduce((total, sample) => total + sample[key], 0);
@@ -14,12 +15,13 @@ export function Summary({ fleet, samples, stepMs, range, colours }) {
   const share = (part, whole) => shown.map((sample) => (sample[whole] ? sample[part] / sample[whole] : null));
   const ready = fleet.workers.filter((row) => row.state === "ready").length;
   const failing = fleet.workers.filter((row) => look(STATES, row.state)[0] === "bad").length;
+  const allWell = hasLostIndex(fleet) ? html`<span class="bad">list is outdated</span>` : "none failing";
   const reported = sum(minute, "reported_prompt_tokens");
   const hits = reported ? sum(minute, "reported_cached_tokens") / reported : sum(minute, "predicted_tokens") / sum(minute, "prompt_tokens");
   // Both lines cover the same requests. Only where engines report nothing does the prediction cover all.
   const predicted = sum(shown, "reported_prompt_tokens") ? share("reported_predicted_tokens", "reported_prompt_tokens") : share("predicted_tokens", "prompt_tokens");
   const tiles = [
-    ["Workers ready", html`${count(ready)}<small> of ${count(fleet.workers_total)}</small>`, failing ? html`<span class="bad">${count(failing)} failing</span>` : "none failing"],
+    ["Workers ready", html`${count(ready)}<small> of ${count(fleet.workers_total)}</small>`, failing ? html`<span class="bad">${count(failing)} failing</span>` : allWell],
     ["Requests / s", seconds ? (sum(minute, "requests") / seconds).toFixed(1) : NONE, `${count(fleet.in_flight)} in flight`],
     ["Tokens reused", percent(hits), `of ${short(reported || sum(minute, "prompt_tokens"))} a minute`],
     ["Failed requests", count(sum(minute, "failures")), "in the last minute"],
