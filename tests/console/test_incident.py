@@ -130,3 +130,35 @@ def test_only_a_router_with_an_index_can_miss_it(browser: Browser, url: str) -> 
     expect(page.get_by_role("alert")).to_have_count(0)
     answer(page, "fleet", fleet(0) | {"view": {"state": "absent", "node": "", "applied_index": 0, "age_ms": 60_000}})
     expect(page.get_by_role("alert")).to_contain_text("hasn't reached the index")
+
+
+def test_restarted_router_shows_none_of_the_old_traffic(browser: Browser, own, tmp_path: Path, engine_url: str) -> None:
+    port = Port()
+    first = own(router(tmp_path, engine_url, listen=str(port)))
+    url = first.ready["http"]
+    for _ in range(5):
+        assert post(f"{url}/v1/completions", BODY).status == 200
+    page = Watched(browser, url).open("#queue")
+    rate = tile(page, "Requests / s").first
+    expect(rate).to_have_text(re.compile("[1-9]"))
+
+    first.stop()
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"doesn't respond.*data of .*\d\d:\d\d"))
+    own(router(tmp_path, engine_url, listen=str(port)))
+    expect(page.get_by_role("alert")).to_have_count(0)
+    # The old samples would also leave the last minute by themselves.
+    assert not re.search("[1-9]", rate.inner_text())
+    expect(rate).to_have_text("0.0")
+    expect(tile(page, "Tokens reused").last).to_have_text("of 0 a minute")
+
+
+def test_last_minute_is_measured_by_the_clock(browser: Browser, url: str) -> None:
+    workers, samples = fleet(8), history()
+    sample = samples["samples"][-1] | {"requests": 100, "failures": 1}
+    samples["samples"] = [sample | {"at_ms": workers["at_ms"] - 1_000 * age} for age in (300, 295, 70, 45, 20)]
+    watched = Watched(browser, url)
+    answer(watched.page, "fleet", workers)
+    answer(watched.page, "history", samples)
+    page = watched.open()
+    expect(tile(page, "Requests / s").first).to_have_text("4.0")
+    expect(tile(page, "Failed requests").first).to_have_text("2")

@@ -1,5 +1,6 @@
 // Requests to the router's operator routes. The token stays in this tab's session storage and is sent as a header.
 const TOKEN = "cairn-operator-token";
+export const HOUR_MS = 3_600_000;
 
 /** The router wants an operator token, or another one. */
 export class Denied extends Error {}
@@ -18,4 +19,19 @@ export async function get(path) {
   const body = await response.json();
   if (!response.ok) throw new Error(body.error?.message ?? `status ${response.status}`);
   return body;
+}
+
+/**
+ * Reads a page of the last hour's samples, of which those in `known` needn't be sent again. Only the process that has made them
+ * still has the last one. After a restart, or if a load balancer chooses another router, all samples are read anew.
+ */
+export async function getSamples(path, known) {
+  const last = known.at(-1);
+  const page = await get(`${path}?after=${last ? last.at_ms - 1 : 0}`);
+  if (!last) return page;
+  if (page.samples[0]?.at_ms !== last.at_ms) return getSamples(path, []);
+
+  // By the router's clock, since the browser's may differ.
+  const oldest = page.samples.at(-1).at_ms - HOUR_MS;
+  return { ...page, samples: [...known.slice(0, -1), ...page.samples].filter((sample) => sample.at_ms > oldest) };
 }

@@ -1,6 +1,6 @@
 // The console: reads the router's routes every few seconds, and shows one of the views.
 import { Component, Fragment, html, render } from "./html.js";
-import { Denied, dropToken, get, hasToken } from "./api.js";
+import { Denied, HOUR_MS, dropToken, get, getSamples, hasToken } from "./api.js";
 import { decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns } from "./columns.js";
 import { Decision, requestsOf } from "./decision.js";
 import { Findings } from "./findings.js";
@@ -12,11 +12,9 @@ import { Summary } from "./summary.js";
 import { Table } from "./table.js";
 import { Traffic } from "./traffic.js";
 import { Workers } from "./workers.js";
-import { count, duration } from "./format.js";
+import { count, duration, time } from "./format.js";
 
 const POLL_MS = 2_000;
-const HISTORY_MS = 5_000;
-const HOUR_MS = 3_600_000;
 const VIEWS = [
   ["workers", "Workers"],
   ["decisions", "Decisions"],
@@ -131,18 +129,7 @@ class App extends Component {
   async read() {
     const { view, opened, decision, paused, samples, queue } = this.state;
     const reads = [get("fleet").then((fleet) => ({ fleet: withOutdatedCaches(fleet) }))];
-    if (Date.now() - (this.historyAt ?? 0) >= HISTORY_MS) {
-      const after = samples.at(-1)?.at_ms ?? 0;
-      reads.push(
-        get(`history?after=${after}`).then(({ samples: added, step_ms }) => {
-          this.historyAt = Date.now();
-          const all = [...samples, ...added];
-          // By the router's clock, since the browser's may differ.
-          const newest = all.at(-1)?.at_ms;
-          return { samples: all.filter((sample) => sample.at_ms > newest - HOUR_MS), stepMs: step_ms };
-        }),
-      );
-    }
+    reads.push(getSamples("history", samples).then((page) => ({ samples: page.samples, stepMs: page.step_ms })));
     if (view === "decisions" && opened && (!decision || decision.targets?.ended === false)) {
       reads.push(
         get(`decisions?limit=100&trace_id=${encodeURIComponent(opened.trace)}`).then((page) => ({
@@ -158,9 +145,7 @@ class App extends Component {
     } else if (view === "events") {
       reads.push(get("events"));
     } else if (view === "queue") {
-      const known = queue?.samples ?? [];
-      const merge = (page) => [...known, ...page.samples].filter((sample) => sample.at_ms > page.at_ms - HOUR_MS);
-      reads.push(get(`queue?after=${known.at(-1)?.at_ms ?? 0}`).then((page) => ({ queue: { ...page, samples: merge(page) } })));
+      reads.push(getSamples("queue", queue?.samples ?? []).then((page) => ({ queue: page })));
     } else if (view === "savings") {
       reads.push(get("savings").then((savings) => ({ savings })));
       reads.push(get(`savings?since_s=${HOUR_MS / 1_000}`).then((recentSavings) => ({ recentSavings })));
@@ -191,7 +176,7 @@ class App extends Component {
         ${choose("Theme", state.theme, THEMES, (theme) => this.applyTheme(theme))}
         ${hasToken() && html`<button type="button" onClick=${() => (dropToken(), this.setState({ denied: true, wrong: false, fleet: null }))}>Sign out</button>`}
       </header>
-      ${state.problem && html`<p class="alert" role="alert">The router doesn't respond (${state.problem}). The page shows its last data.</p>`}
+      ${state.problem && html`<p class="alert" role="alert">The router doesn't respond (${state.problem}). The page shows its data of ${time(fleet.at_ms)}.</p>`}
       <${LostIndex} fleet=${fleet} />
       <${Findings} findings=${fleet.findings ?? []} />
       <main>

@@ -8,8 +8,10 @@ const sum = (samples, key) => samples.reduce((total, sample) => total + sample[k
 
 export function Summary({ fleet, samples, stepMs, range, colours }) {
   const shown = samples.filter((sample) => sample.at_ms > fleet.at_ms - range * 60_000);
-  const minute = samples.slice(-Math.ceil(60_000 / stepMs));
-  const seconds = (minute.length * stepMs) / 1_000;
+  const minute = samples.filter((sample) => sample.at_ms > fleet.at_ms - 60_000);
+  // A busy or suspended router takes its samples late.
+  const before = samples.at(-minute.length - 1);
+  const seconds = minute.length && (minute.at(-1).at_ms - (before?.at_ms ?? minute[0].at_ms - stepMs)) / 1_000;
   const times = shown.map((sample) => sample.at_ms / 1_000);
   const span = [fleet.at_ms / 1_000 - range * 60, fleet.at_ms / 1_000];
   const share = (part, whole) => shown.map((sample) => (sample[whole] ? sample[part] / sample[whole] : null));
