@@ -162,3 +162,22 @@ def test_last_minute_is_measured_by_the_clock(browser: Browser, url: str) -> Non
     page = watched.open()
     expect(tile(page, "Requests / s").first).to_have_text("4.0")
     expect(tile(page, "Failed requests").first).to_have_text("2")
+
+
+def test_any_wrong_token_brings_the_form_back(browser: Browser, own, tmp_path: Path, engine_url: str) -> None:
+    beyond_ascii = "pässwörd-\N{SNOWMAN}-0123456789"
+    (tmp_path / "token").write_text(f'{TOKEN}\n"{beyond_ascii}"\n')
+    url = own(router(tmp_path, engine_url, f'operator_token_file = "{tmp_path}/token"')).ready["http"]
+    page = Watched(browser, url).open()
+    field = page.get_by_label("Operator token")
+    for wrong in [f"\u201c{TOKEN}\u201d", TOKEN.replace("-", "\N{EN DASH}"), "\N{KEY}", "a\x01b", " ", "x" * 100_000]:
+        field.fill(wrong)
+        field.press("Enter")
+        expect(page.get_by_role("alert")).to_contain_text("token")
+        expect(field).to_be_focused()
+        assert page.evaluate("sessionStorage.length") == 0
+        page.reload()
+        expect(field).to_be_focused()
+    field.fill(beyond_ascii)
+    field.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(1)

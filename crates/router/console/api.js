@@ -6,19 +6,30 @@ export const HOUR_MS = 3_600_000;
 export class Denied extends Error {}
 
 export const hasToken = () => sessionStorage.getItem(TOKEN) !== null;
-export const setToken = (token) => sessionStorage.setItem(TOKEN, token);
 export const dropToken = () => sessionStorage.removeItem(TOKEN);
 
+/** Keeps a token only if the router accepts it, so that no input can outlast a reload. */
+export async function signIn(token) {
+  // No header can have control characters.
+  if (/[^\t -~\u0080-\uffff]/.test(token)) throw new Denied();
+  await get("fleet", token);
+  sessionStorage.setItem(TOKEN, token);
+}
+
+/** `fetch` sends each character of a header as one byte, and the router's file has UTF-8. */
+const asBytes = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+
 /** Reads the JSON at a path below `/cairn/`. */
-export async function get(path) {
-  const token = sessionStorage.getItem(TOKEN);
+export async function get(path, token = sessionStorage.getItem(TOKEN)) {
   // `authorization` may belong to a proxy in front of the router.
-  const headers = token === null ? {} : { "x-cairn-operator": token };
+  const headers = token === null ? {} : { "x-cairn-operator": asBytes(token) };
   const response = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(10_000) });
   if (response.status === 401) throw new Denied();
-  const body = await response.json();
-  if (!response.ok) throw new Error(body.error?.message ?? `status ${response.status}`);
-  return body;
+  if (response.ok) return response.json();
+
+  // A proxy's error isn't JSON.
+  const body = await response.json().catch(() => null);
+  throw new Error(body?.error?.message ?? `status ${response.status}`);
 }
 
 /**
