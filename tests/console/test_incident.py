@@ -181,3 +181,23 @@ def test_any_wrong_token_brings_the_form_back(browser: Browser, own, tmp_path: P
     field.fill(beyond_ascii)
     field.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(1)
+
+
+# Whether each chart has pixels in the colour that the page gives to its secondary text. The axes' labels have it.
+CHARTS_FOLLOW_THE_PAGE = """() => {
+    const wanted = getComputedStyle(document.querySelector(".key")).color.match(/\\d+/g).map(Number);
+    return [...document.querySelectorAll(".plot canvas")].every((canvas) => {
+        const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+        return data.some((_, at) => at % 4 === 0 && data[at + 3] > 128 && wanted.every((one, part) => Math.abs(data[at + part] - one) < 4));
+    });
+}"""
+
+
+def test_charts_follow_each_change_of_the_theme(browser: Browser, url: str) -> None:
+    page = Watched(browser, url).open("#queue")
+    expect(page.locator(".plot canvas")).to_have_count(5)
+    for theme in ["Dark", "Light", "Dark", "System"]:
+        page.get_by_label("Theme").select_option(theme)
+        wait_until(f"the charts are in the theme {theme}", lambda: page.evaluate(CHARTS_FOLLOW_THE_PAGE))
+    page.emulate_media(color_scheme="dark")
+    wait_until("the charts follow the system", lambda: page.evaluate(CHARTS_FOLLOW_THE_PAGE))

@@ -36,6 +36,8 @@ const THEMES = [
   ["dark", "Dark"],
 ];
 
+const PREFERS_DARK = matchMedia("(prefers-color-scheme: dark)");
+
 const choose = (name, value, choices, change) => html`<label class="setting">
   <span>${name}</span>
   <select aria-label=${name} value=${value} onChange=${(event) => change(event.target.value)}>
@@ -62,7 +64,7 @@ class App extends Component {
 
   componentDidMount() {
     this.applyTheme(this.state.theme);
-    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.forceTheme());
+    PREFERS_DARK.addEventListener("change", () => this.forceUpdate());
     addEventListener("hashchange", this.navigate);
     addEventListener("keydown", this.press);
     document.addEventListener("visibilitychange", () => !document.hidden && this.poll());
@@ -80,12 +82,11 @@ class App extends Component {
     document.documentElement.dataset.theme = theme;
     localStorage.setItem("cairn-theme", theme);
     this.setState({ theme });
-    this.forceTheme();
   }
 
-  /** Charts are drawn again in other colours. */
-  forceTheme() {
-    this.setState({ colours: `${this.state.theme} ${matchMedia("(prefers-color-scheme: dark)").matches}` });
+  /** Changes whenever the page's colours do. Charts are then drawn again. */
+  colours() {
+    return this.state.theme || (PREFERS_DARK.matches ? "dark" : "light");
   }
 
   press(event) {
@@ -183,7 +184,7 @@ class App extends Component {
         ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
           <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />
         </section>`}
-        ${!state.opened && html`<${Summary} ...${state} />`}
+        ${!state.opened && html`<${Summary} ...${state} colours=${this.colours()} />`}
         ${this.view(state)}
       </main>
     <//>`;
@@ -243,7 +244,7 @@ class App extends Component {
     }
     if (view === "savings") return html`<${Savings} savings=${state.savings} recent=${state.recentSavings} />`;
     if (view === "traffic") return html`<${Traffic} traffic=${state.traffic} />`;
-    if (view === "queue") return html`<${Queue} queue=${state.queue} range=${state.range} colours=${state.colours} />`;
+    if (view === "queue") return html`<${Queue} queue=${state.queue} range=${state.range} colours=${this.colours()} />`;
     return html`<${Workers} ...${state} set=${(change) => this.setState(change)} close=${() => this.closeWorker()} />`;
   }
 }
