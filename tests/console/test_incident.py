@@ -201,3 +201,24 @@ def test_charts_follow_each_change_of_the_theme(browser: Browser, url: str) -> N
         wait_until(f"the charts are in the theme {theme}", lambda: page.evaluate(CHARTS_FOLLOW_THE_PAGE))
     page.emulate_media(color_scheme="dark")
     wait_until("the charts follow the system", lambda: page.evaluate(CHARTS_FOLLOW_THE_PAGE))
+
+
+def test_cost_is_the_sum_of_its_columns(browser: Browser, url: str) -> None:
+    assert post(f"{url}/v1/completions", BODY, {"x-request-id": "costly"}).status == 200
+    found = json.loads(get(f"{url}/cairn/decisions?id=costly").body)
+    decision = found["decisions"][0]
+    real = decision["candidates"][0]
+    # A term that the router gains must get a column too.
+    terms = [key for key in real if key.endswith("_ms") and key not in ("cost_ms", "tpot_ms", "paid_ms")]
+    for number, (each, credit) in enumerate([(1.04, 0), (1234.56, 100.07), (2, 500)], 100):
+        cost = {"paid_ms": credit, "cost_ms": max(0, each * len(terms) - credit)}
+        decision["candidates"].append(real | dict.fromkeys(terms, each) | cost | {"id": number, "worker": f"worker-{number}"})
+    watched = Watched(browser, url)
+    answer(watched.page, "decisions", found)
+    page = watched.open(f"#decisions/{decision['trace_id']}/{decision['at_ms']}")
+    expect(page.locator("tbody tr")).to_have_count(4)
+    for candidate in decision["candidates"]:
+        cells = row(page, candidate["worker"].removeprefix("http://")).locator("td").all_inner_texts()
+        cost, *parts = (float(text.replace(",", "").replace("\N{EN DASH}", "0")) for text in cells[2:-4])
+        assert cost == pytest.approx(sum(parts)) and cost == pytest.approx(candidate["cost_ms"], abs=0.1), cells
+    watched.check()

@@ -3,17 +3,20 @@ import { html } from "./html.js";
 import { Table } from "./table.js";
 import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, reusedShare, splitName, time, whyUnsent } from "./format.js";
 
+// The terms of the cost. Each has a column, and a colour in the bar.
 const PARTS = [
-  ["queue_ms", "Queue", "a"],
-  ["fetch_ms", "Load blocks", "b"],
-  ["prefill_ms", "Prefill", "c"],
-  ["transfer_ms", "Transfer", "d"],
-  ["others_ms", "Delay for others", "e"],
-  ["batch_ms", "Slower steps", "f"],
-  ["memory_ms", "KV memory", "g"],
-  ["risk_ms", "SLOs at risk", "h"],
-  ["slowdown_ms", "Slow worker", "i"],
+  { key: "queue_ms", label: "Queue", colour: "a", hint: "Time until the prefill starts" },
+  { key: "fetch_ms", label: "Load", colour: "b", hint: "Time to load cached blocks from other tiers" },
+  { key: "prefill_ms", label: "Prefill", colour: "c", hint: "Time to compute the new tokens" },
+  { key: "transfer_ms", label: "Transfer", colour: "d", hint: "Time to send the KV blocks to the decode worker" },
+  { key: "others_ms", label: "Others", colour: "e", hint: "Delay that this prefill adds for later requests" },
+  { key: "batch_ms", label: "Batch", colour: "f", hint: "Slower steps, for this response and the others in the batch" },
+  { key: "memory_ms", label: "Memory", colour: "g", hint: "KV memory that the request takes until its response ends" },
+  { key: "risk_ms", label: "SLO risk", colour: "h", hint: "SLO misses that the request is expected to cause" },
+  { key: "slowdown_ms", label: "Slowness", colour: "i", hint: "Time by which the response takes longer because the worker is slow" },
 ];
+const CREDIT = { key: "paid_ms", label: "Credit", hint: "Discount that sends a request with a hot prefix to an idle worker" };
+const tenths = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
 const words = (name) => String(name).replaceAll("_", " ");
 
 export const Name = ({ name }) => {
@@ -22,15 +25,35 @@ export const Name = ({ name }) => {
 };
 
 const cached = (row) => row.gpu_tokens + row.cpu_tokens + row.shared_tokens + row.peer_tokens;
-const ms = (key, label, hint) => ({
+
+/** A candidate whose terms add up to its cost as they are shown: in tenths of a ms, and with the credit negative. */
+function rounded(candidate) {
+  const row = { ...candidate };
+  const cost = Math.round(10 * candidate.cost_ms);
+  let exact = 0;
+  let shown = 0;
+  for (const { key } of PARTS) {
+    exact += candidate[key];
+    const part = Math.round(10 * exact) - shown;
+    row[key] = part / 10;
+    shown += part;
+  }
+
+  // A credit lowers the cost to 0 at most.
+  row.paid_ms = candidate.paid_ms ? Math.min(0, cost - shown) / 10 : 0;
+  row.cost_ms = shown / 10 + row.paid_ms;
+  return row;
+}
+
+const termColumn = ({ key, label, hint }) => ({
   key,
   label,
-  hint,
-  width: "80px",
+  hint: `${hint}, in ms`,
+  width: "76px",
   optional: true,
   number: true,
   value: (row) => row[key],
-  cell: (row) => (row[key] ? duration(row[key]) : NONE),
+  cell: (row) => (row[key] ? tenths.format(row[key]) : NONE),
 });
 
 const columns = (decision, longest) => [
@@ -51,19 +74,14 @@ const columns = (decision, longest) => [
   },
   {
     key: "cost_ms",
-    label: "Cost",
-    hint: "Estimated time to first token, with slower steps, memory and the delay for other requests. The lowest cost wins; the policy decides among nearly equal ones.",
+    label: "Cost in ms",
+    hint: "The sum of the terms to its right. The lowest cost wins; the policy decides among nearly equal ones.",
     width: "178px",
     number: true,
     value: (row) => row.cost_ms,
-    cell: (row) => html`<span class="cost"><${Bar} row=${row} longest=${longest} /><b>${duration(row.cost_ms)}</b></span>`,
+    cell: (row) => html`<span class="cost"><${Bar} row=${row} longest=${longest} /><b>${tenths.format(row.cost_ms)}</b></span>`,
   },
-  ms("queue_ms", "Queue", "Time until the prefill starts"),
-  ms("fetch_ms", "Load", "Time to load cached blocks from other tiers"),
-  ms("prefill_ms", "Prefill", "Time to compute the new tokens"),
-  ms("transfer_ms", "Transfer", "Time to send the KV blocks to the decode worker"),
-  ms("others_ms", "Others", "Delay that this prefill adds for later requests"),
-  ms("paid_ms", "Credit", "Discount that sends a request with a hot prefix to an idle worker"),
+  ...[...PARTS, CREDIT].map(termColumn),
   { key: "new", label: "New", hint: "Prompt tokens to compute", width: "68px", number: true, value: (row) => row.new_tokens, cell: (row) => count(row.new_tokens) },
   { key: "cached", label: "Cached", hint: "Prompt tokens in a cache that the worker can use", width: "76px", number: true, value: cached, cell: (row) => html`<span title=${tiers(row)}>${count(cached(row))}</span>` },
   { key: "in_flight", label: "In flight", hint: "Requests on the worker", width: "78px", number: true, value: (row) => row.in_flight },
@@ -97,7 +115,7 @@ function outcome(decision, row) {
 }
 
 const Bar = ({ row, longest }) => html`<span class="bar" aria-hidden="true">
-  ${PARTS.map(([key, label, part]) => row[key] > 0 && html`<i class=${part} title=${label} style=${{ width: `${(100 * row[key]) / longest}%` }}></i>`)}
+  ${PARTS.map(({ key, label, colour }) => row[key] > 0 && html`<i class=${colour} title=${label} style=${{ width: `${(100 * row[key]) / longest}%` }}></i>`)}
 </span>`;
 
 /** The decisions and the unsent requests of a page of `/cairn/decisions`, newest first. */
@@ -134,7 +152,7 @@ export function Decision({ decision }) {
       <${Facts} facts=${[...requestFacts(decision), ["Ended with", whyUnsent(decision)]]} />
     </section>`;
   }
-  const total = (row) => PARTS.reduce((sum, [key]) => sum + Math.max(row[key], 0), 0);
+  const total = (row) => PARTS.reduce((sum, { key }) => sum + Math.max(row[key], 0), 0);
   const longest = Math.max(...candidates.map(total), 1e-6);
   const chosen = candidates.find((row) => row.worker === decision.chosen);
   const facts = [
@@ -154,13 +172,13 @@ export function Decision({ decision }) {
     <div class="bar-of-tools">
       ${back}
       <h2>Decision</h2>
-      <span class="keys">${PARTS.map(([, label, part]) => html`<span class="key"><i class=${`swatch ${part}`}></i>${label}</span>`)}</span>
+      <span class="keys">${PARTS.map(({ label, colour, hint }) => html`<span class="key" title=${hint}><i class=${`swatch ${colour}`}></i>${label}</span>`)}</span>
     </div>
     <${Facts} facts=${facts} />
     <${Table}
       label="Candidates"
       columns=${columns(decision, longest)}
-      rows=${candidates}
+      rows=${candidates.map(rounded)}
       id=${(row) => row.id}
       sort="cost_ms"
       marked=${(row) => (row.worker === decision.chosen ? "marked" : "")}
