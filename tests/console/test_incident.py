@@ -222,3 +222,16 @@ def test_cost_is_the_sum_of_its_columns(browser: Browser, url: str) -> None:
         cost, *parts = (float(text.replace(",", "").replace("\N{EN DASH}", "0")) for text in cells[2:-4])
         assert cost == pytest.approx(sum(parts)) and cost == pytest.approx(candidate["cost_ms"], abs=0.1), cells
     watched.check()
+
+
+@pytest.mark.parametrize(("met", "shown"), [(99_999, "99.9 %"), (99_600, "99.6 %"), (1, "0.1 %"), (100_000, "100 %"), (0, "0 %")])
+def test_rounding_hides_no_request(browser: Browser, url: str, met: int, shown: str) -> None:
+    samples = history()
+    samples["samples"] = [sample | {"requests": 0, "target_requests": 0, "requests_in_time": 0} for sample in samples["samples"]]
+    samples["samples"][-1] |= {"requests": 1, "target_requests": 100_000, "requests_in_time": met}
+    watched = Watched(browser, url)
+    answer(watched.page, "fleet", fleet(8))
+    answer(watched.page, "history", samples)
+    page = watched.open()
+    expect(tile(page, "SLO attainment")).to_contain_text([re.compile(f"^{shown}$"), f"{100_000 - met:,} missed"])
+    expect(tile(page, "Requests / s").first).to_have_text("0.02")

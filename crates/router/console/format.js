@@ -7,7 +7,18 @@ const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" })
 export const NONE = "–";
 export const count = (n) => (n == null ? NONE : whole.format(n));
 export const short = (n) => (n == null ? NONE : compact.format(n));
-export const percent = (share) => (share == null || Number.isNaN(share) ? NONE : `${Math.round(share * 100)} %`);
+
+/** Only all is "100 %", and only nothing is "0 %". */
+export function percent(share) {
+  if (share == null || Number.isNaN(share)) return NONE;
+  if (share > 0.99 && share < 1) return `${Math.min(99.9, share * 100).toFixed(1)} %`;
+  if (share > 0 && share < 0.01) return `${Math.max(0.1, share * 100).toFixed(1)} %`;
+  return `${Math.round(share * 100)} %`;
+}
+
+/** Requests per second. One request in a minute isn't "0.0". */
+export const rate = (n) => n.toFixed(n > 0 && n < 0.1 ? 2 : 1);
+
 /** The cached share of a prompt. Routers don't read the inputs of embeddings, which then have no `tokens`. */
 export const reusedShare = (tokens, newTokens) => (tokens && newTokens != null ? 1 - newTokens / tokens : null);
 

@@ -2,7 +2,7 @@
 import { html } from "./html.js";
 import { Chart } from "./chart.js";
 import { hasLostIndex } from "./lost_index.js";
-import { NONE, STATES, count, duration, look, percent, roundDuration, short } from "./format.js";
+import { NONE, STATES, count, duration, look, percent, rate, roundDuration, short } from "./format.js";
 
 const sum = (samples, key) => samples.reduce((total, sample) => total + sample[key], 0);
 
@@ -24,7 +24,7 @@ export function Summary({ fleet, samples, stepMs, range, colours }) {
   const predicted = sum(shown, "reported_prompt_tokens") ? share("reported_predicted_tokens", "reported_prompt_tokens") : share("predicted_tokens", "prompt_tokens");
   const tiles = [
     ["Workers ready", html`${count(ready)}<small> of ${count(fleet.workers_total)}</small>`, failing ? html`<span class="bad">${count(failing)} failing</span>` : allWell],
-    ["Requests / s", seconds ? (sum(minute, "requests") / seconds).toFixed(1) : NONE, `${count(fleet.in_flight)} in flight`],
+    ["Requests / s", seconds ? rate(sum(minute, "requests") / seconds) : NONE, `${count(fleet.in_flight)} in flight`],
     ["Tokens reused", percent(hits), `of ${short(reported || sum(minute, "prompt_tokens"))} a minute`],
     ["Failed requests", count(sum(minute, "failures")), "in the last minute"],
   ];
