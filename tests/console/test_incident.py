@@ -235,3 +235,18 @@ def test_rounding_hides_no_request(browser: Browser, url: str, met: int, shown: 
     page = watched.open()
     expect(tile(page, "SLO attainment")).to_contain_text([re.compile(f"^{shown}$"), f"{100_000 - met:,} missed"])
     expect(tile(page, "Requests / s").first).to_have_text("0.02")
+
+
+def test_each_view_keeps_its_own_sort(browser: Browser, url: str) -> None:
+    watched = Watched(browser, url)
+    sorted_by = watched.page.locator("th[aria-sort$=ending]")
+    defaults = {"decisions": [], "prefixes": ["Tokens saved"], "events": [], "savings": ["Prefill time saved"], "workers": ["Worker"]}
+    for view, default in defaults.items():
+        page = watched.open(f"#{view}")
+        expect(page.get_by_role("heading", name=view)).to_be_visible()
+        expect(sorted_by).to_have_text(default)
+        page.get_by_role("button", name="Pool", exact=True).click()
+    expect(watched.open("#index").get_by_role("heading", name="Index")).to_be_visible()
+    expect(sorted_by).to_have_count(0)
+    watched.open("#prefixes")
+    expect(sorted_by).to_have_text(["Pool"])

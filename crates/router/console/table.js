@@ -4,6 +4,8 @@ import { Component, html } from "./html.js";
 const ROW = 32;
 const MARGIN = 10;
 let tables = 0;
+// The sort and the selected row of each table that isn't shown, by its label.
+const remembered = new Map();
 
 const compare = (a, b) => {
   if (a == null || b == null) return (a == null) - (b == null);
@@ -40,10 +42,13 @@ function layOut(all, rows, available) {
  * its longest value, one with `least` may shrink to that width, and an `optional` one is left out if no row has a value.
  * `rows`, `id(row)`, `label`, `empty`; `sort`: "key" or "-key"; `open(row)` makes rows selectable.
  */
-export class Table extends Component {
+export const Table = (props) => html`<${LabelledTable} key=${props.label} ...${props} />`;
+
+/** Without a key, Preact would hand its state to the next view's table. */
+class LabelledTable extends Component {
   constructor(props) {
     super(props);
-    this.state = { top: 0, height: 600, width: Infinity, sort: props.sort ?? "", active: null };
+    this.state = { top: 0, height: 600, width: Infinity, sort: props.sort ?? "", active: null, ...remembered.get(props.label) };
     this.name = `table-${++tables}`;
     this.scroll = (event) => this.setState({ top: event.currentTarget.scrollTop });
     this.keep = (element) => (this.element = element);
@@ -57,6 +62,7 @@ export class Table extends Component {
 
   componentWillUnmount() {
     this.observer.disconnect();
+    remembered.set(this.props.label, { sort: this.state.sort, active: this.state.active });
   }
 
   sorted() {
