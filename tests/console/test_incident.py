@@ -250,3 +250,40 @@ def test_each_view_keeps_its_own_sort(browser: Browser, url: str) -> None:
     expect(sorted_by).to_have_count(0)
     watched.open("#prefixes")
     expect(sorted_by).to_have_text(["Pool"])
+
+
+def test_escape_returns_the_focus_to_the_row(browser: Browser, url: str) -> None:
+    for number in range(40):
+        assert post(f"{url}/v1/completions", BODY, {"x-request-id": f"focus-{number:02}"}).status == 200
+    watched = Watched(browser, url)
+    # With several models, another table comes first.
+    answer(watched.page, "fleet", fleet(8) | {"models": [{"pool": "a"}, {"pool": "b"}]})
+    page = watched.open()
+    selected = page.locator("tr[aria-selected=true]")
+    workers = page.get_by_role("grid", name="Workers")
+    row(page, "#3").click()
+    expect(page.get_by_role("button", name="Close")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(workers).to_be_focused()
+    page.keyboard.press("ArrowDown")
+    expect(selected).to_contain_text("#4")
+    page.keyboard.press("/")
+    expect(page.get_by_label("Filter workers")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(workers).to_be_focused()
+
+    page.keyboard.press("2")
+    decisions = page.get_by_role("grid", name="Decisions")
+    expect(decisions).to_be_focused()
+    expect(row(page, "focus-39")).to_be_visible()
+    for _ in range(35):
+        page.keyboard.press("ArrowDown")
+    expect(selected).to_contain_text("focus-05")
+    page.keyboard.press("Enter")
+    expect(page.locator(".facts")).to_contain_text("focus-05")
+    expect(page.locator(".back")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(decisions).to_be_focused()
+    expect(selected).to_be_in_viewport()
+    page.keyboard.press("ArrowDown")
+    expect(selected).to_contain_text("focus-04")

@@ -45,6 +45,17 @@ const choose = (name, value, choices, change) => html`<label class="setting">
   </select>
 </label>`;
 
+/** Gives the focus to the way back from a decision, else to the view's table, else to the view's link. */
+function focusView() {
+  const target = document.querySelector(".page .back, .page table") ?? document.querySelector("nav [aria-current]");
+  target?.focus({ preventScroll: true });
+}
+
+/** An element that is removed leaves the focus with the body, where no key of a table works. */
+function keepFocus() {
+  if (document.activeElement === document.body) focusView();
+}
+
 class App extends Component {
   constructor() {
     super();
@@ -58,24 +69,26 @@ class App extends Component {
       only: "",
       theme: localStorage.getItem("cairn-theme") ?? "",
     };
-    this.navigate = this.navigate.bind(this);
     this.press = this.press.bind(this);
   }
 
   componentDidMount() {
     this.applyTheme(this.state.theme);
     PREFERS_DARK.addEventListener("change", () => this.forceUpdate());
-    addEventListener("hashchange", this.navigate);
+    addEventListener("hashchange", () => this.navigate(keepFocus));
     addEventListener("keydown", this.press);
     document.addEventListener("visibilitychange", () => !document.hidden && this.poll());
     this.navigate();
   }
 
   /** `#decisions/TRACE/TIME` names a decision, because clients may use a trace id several times. */
-  navigate() {
+  navigate(then) {
     const [view, trace, at] = location.hash.slice(1).split("/");
     const known = VIEWS.some(([name]) => name === view) ? view : "workers";
-    this.setState({ view: known, opened: trace ? { trace, at: Number(at) } : null, decision: undefined, worker: null }, () => this.poll());
+    this.setState({ view: known, opened: trace ? { trace, at: Number(at) } : null, decision: undefined, worker: null }, () => {
+      then?.();
+      this.poll();
+    });
   }
 
   applyTheme(theme) {
@@ -96,7 +109,7 @@ class App extends Component {
       // The first worker has the id 0.
       if (this.state.worker != null) this.closeWorker();
       else if (this.state.opened) location.hash = "decisions";
-      else if (typing) event.target.blur();
+      else if (typing) focusView();
     } else if (!typing && event.key === "/") {
       document.getElementById("filter")?.focus();
       event.preventDefault();
@@ -157,8 +170,7 @@ class App extends Component {
   }
 
   closeWorker() {
-    this.setState({ worker: null });
-    document.querySelector("table")?.focus();
+    this.setState({ worker: null }, focusView);
   }
 
   render(_, state) {

@@ -140,18 +140,24 @@ function requestFacts(request) {
 
 /** `decision`: an element of `/cairn/decisions`; `undefined` while it is loaded, `null` if the router has forgotten it. */
 export function Decision({ decision }) {
-  const back = html`<a class="back" href="#decisions">← All decisions</a>`;
-  if (decision === undefined) return html`<section class="page">${back}<p class="empty">Loading…</p></section>`;
-  if (decision === null) {
-    return html`<section class="page">${back}<p class="empty">This router no longer has the decision: it keeps the latest ones only.</p></section>`;
-  }
+  const keys = PARTS.map(({ label, colour, hint }) => html`<span class="key" title=${hint}><i class=${`swatch ${colour}`}></i>${label}</span>`);
+  // The link is the same element in every state, so that it keeps the focus.
+  return html`<section class="page">
+    <div class="bar-of-tools">
+      <a class="back" href="#decisions">← All decisions</a>
+      ${decision && html`<h2>${decision.candidates ? "Decision" : "Request without a worker"}</h2>`}
+      ${decision?.candidates && html`<span class="keys">${keys}</span>`}
+    </div>
+    <${Details} decision=${decision} />
+  </section>`;
+}
+
+function Details({ decision }) {
+  if (decision === undefined) return html`<p class="empty">Loading…</p>`;
+  if (decision === null) return html`<p class="empty">This router no longer has the decision: it keeps the latest ones only.</p>`;
   const { candidates } = decision;
-  if (!candidates) {
-    return html`<section class="page">
-      <div class="bar-of-tools">${back}<h2>Request without a worker</h2></div>
-      <${Facts} facts=${[...requestFacts(decision), ["Ended with", whyUnsent(decision)]]} />
-    </section>`;
-  }
+  if (!candidates) return html`<${Facts} facts=${[...requestFacts(decision), ["Ended with", whyUnsent(decision)]]} />`;
+
   const total = (row) => PARTS.reduce((sum, { key }) => sum + Math.max(row[key], 0), 0);
   const longest = Math.max(...candidates.map(total), 1e-6);
   const chosen = candidates.find((row) => row.worker === decision.chosen);
@@ -168,12 +174,7 @@ export function Decision({ decision }) {
     ["Tokens known", decision.degraded ? `not exactly: ${words(decision.degraded)}` : "exactly"],
     decision.shadow && ["Shadow policy", decision.shadow],
   ];
-  return html`<section class="page">
-    <div class="bar-of-tools">
-      ${back}
-      <h2>Decision</h2>
-      <span class="keys">${PARTS.map(({ label, colour, hint }) => html`<span class="key" title=${hint}><i class=${`swatch ${colour}`}></i>${label}</span>`)}</span>
-    </div>
+  return html`
     <${Facts} facts=${facts} />
     <${Table}
       label="Candidates"
@@ -184,5 +185,5 @@ export function Decision({ decision }) {
       marked=${(row) => (row.worker === decision.chosen ? "marked" : "")}
     />
     ${advice(candidates).map((text) => html`<p class="hint advice">${text}</p>`)}
-  </section>`;
+  `;
 }

@@ -58,6 +58,7 @@ class LabelledTable extends Component {
   componentDidMount() {
     this.observer = new ResizeObserver(([entry]) => this.setState({ height: entry.contentRect.height, width: entry.contentRect.width }));
     this.observer.observe(this.element);
+    this.reveal(this.sorted().findIndex((row) => this.props.id(row) === this.state.active));
   }
 
   componentWillUnmount() {
@@ -83,6 +84,13 @@ class LabelledTable extends Component {
     this.setState({ sort: sort === first ? second : first });
   }
 
+  /** Scrolls as little as needed to show the row with this position. */
+  reveal(at) {
+    const { element } = this;
+    const [top, bottom] = [at * ROW, (at + 2) * ROW - element.clientHeight];
+    element.scrollTop = Math.max(Math.min(element.scrollTop, top), bottom);
+  }
+
   press(event) {
     const { id, open } = this.props;
     if (event.target !== event.currentTarget || !open) return;
@@ -102,9 +110,7 @@ class LabelledTable extends Component {
     } else if (to !== undefined && rows.length > 0) {
       const next = Math.min(Math.max(to, 0), rows.length - 1);
       this.setState({ active: id(rows[next]) });
-      const { element } = this;
-      const [top, bottom] = [next * ROW, (next + 2) * ROW - element.clientHeight];
-      element.scrollTop = Math.max(Math.min(element.scrollTop, top), bottom);
+      this.reveal(next);
     } else {
       return;
     }
