@@ -287,3 +287,11 @@ def test_escape_returns_the_focus_to_the_row(browser: Browser, url: str) -> None
     expect(selected).to_be_in_viewport()
     page.keyboard.press("ArrowDown")
     expect(selected).to_contain_text("focus-04")
+
+
+def test_page_says_whose_figures_it_shows(browser: Browser, cluster: Role, url: str) -> None:
+    watched = Watched(browser, cluster.ready["routers"][0])
+    for view in ["workers", "savings", "traffic"]:
+        expect(watched.open(f"#{view}").get_by_text("are only those of this router, 1 of 2.")).to_be_visible()
+    # A router without the index can't know of others.
+    expect(Watched(browser, url).open().get_by_text("are only those of this router.")).to_be_visible()

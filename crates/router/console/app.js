@@ -181,7 +181,6 @@ class App extends Component {
       <header>
         <h1><img src="console/icon.svg" alt="" width="20" height="20" />Cairn</h1>
         <span class="router" title=${`Version ${fleet.version}`}>${fleet.router}</span>
-        ${fleet.other_routers > 0 && html`<span class="hint" title="Workers are those of the whole fleet. Requests are only this router's; cairn report adds up all routers.">1 of ${count(fleet.other_routers + 1)} routers</span>`}
         <nav aria-label="Views">
           ${VIEWS.map(([name, label], at) => html`<a href=${`#${name}`} aria-current=${name === view ? "page" : undefined} title=${`Key ${at + 1}`}>${label}</a>`)}
         </nav>
@@ -193,6 +192,10 @@ class App extends Component {
       <${LostIndex} fleet=${fleet} />
       <${Findings} findings=${fleet.findings ?? []} />
       <main>
+        <p class="hint scope">
+          <b>Requests, latencies, savings and the queue are only those of this router${fleet.other_routers > 0 && `, 1 of ${count(fleet.other_routers + 1)}`}.</b>
+          ${" "}Workers and caches are the whole fleet's. <code>cairn report</code> adds up all routers.
+        </p>
         ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
           <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />
         </section>`}
