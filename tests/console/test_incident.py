@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -295,3 +296,84 @@ def test_page_says_whose_figures_it_shows(browser: Browser, cluster: Role, url: 
         expect(watched.open(f"#{view}").get_by_text("are only those of this router, 1 of 2.")).to_be_visible()
     # A router without the index can't know of others.
     expect(Watched(browser, url).open().get_by_text("are only those of this router.")).to_be_visible()
+
+
+def find(page: Page, text: str) -> None:
+    page.get_by_label("Find a request").fill(text)
+    page.keyboard.press("Enter")
+
+
+def test_search_finds_each_id_and_names_the_tenant(browser: Browser, own, tmp_path: Path, engine_url: str) -> None:
+    key = "0123456789abcdef" * 2
+    (tmp_path / "key").write_text(key)
+    (tmp_path / "token").write_text(TOKEN)
+    settings = f'operator_token_file = "{tmp_path}/token"\n[[tenant]]\nname = "team-a"\napi_key_file = "{tmp_path}/key"'
+    url = own(router(tmp_path, engine_url, settings)).ready["http"]
+    chat = {"model": "cairn-demo", "max_tokens": 2, "messages": [{"role": "user", "content": "a"}]}
+    bodies = {"completions": BODY, "chat/completions": chat}
+    wanted = {}
+    for path, body in bodies.items():
+        for stream in (False, True):
+            name = f"<b>{path}</b> 100% #{stream}"
+            response = post(f"{url}/v1/{path}", body | {"stream": stream}, {"authorization": f"Bearer {key}", "x-request-id": name})
+            assert response.status == 200, response.body
+            wanted |= {name: name, re.findall(r'"id": ?"([^"]+)"', response.body.decode())[0]: name}
+
+    watched = Watched(browser, url)
+    page = watched.open("#decisions")
+    page.get_by_label("Operator token").fill(TOKEN)
+    page.keyboard.press("Enter")
+    rows = page.locator("tbody tr")
+    for text, name in wanted.items():
+        find(page, "")
+        expect(rows).to_have_count(4)
+        find(page, f" {text} ")
+        expect(rows).to_have_text([re.compile(f"{re.escape(name)}.*team-a")])
+    rows.click()
+    expect(page.locator(".facts")).to_contain_text(re.compile(r"Tenant\s*team-a.*Client got\s*200"))
+    trace = page.locator(".facts div", has_text="Trace").locator("dd").inner_text()
+    page.keyboard.press("Escape")
+    expect(page.get_by_label("Find a request")).to_have_value(text)
+    expect(rows).to_have_count(1)
+    watched.problems.clear()
+    watched.check()
+    watched.open(f"#decisions/{trace}").reload()
+    expect(rows).to_contain_text([name])
+
+
+@pytest.mark.parametrize("slo", [{}, {"x-llm-d-slo-ttft-ms": "60000"}], ids=["plain", "with_slo"])
+def test_search_finds_a_request_that_got_no_worker(browser: Browser, own, tmp_path: Path, slo: dict[str, str]) -> None:
+    victim = own(engine(tmp_path, "engine"))
+    url = own(router(tmp_path, victim.ready["http"], "queue = { trust_headers = true, wait_for_engine_ms = 0 }")).ready["http"]
+    victim.process.kill()
+    wait_until("the router has no engine", lambda: get(f"{url}/readyz").status != 200)
+    status = post(f"{url}/v1/completions", BODY, slo | {"x-request-id": "lost"}).status
+    watched = Watched(browser, url)
+    page = watched.open("#decisions/lost")
+    expect(page.locator("tbody tr")).to_contain_text([str(status)])
+    page.locator("tbody tr").click()
+    expect(page.locator(".facts")).to_contain_text(re.compile(rf"Ended with\s*{status}"))
+    watched.check()
+
+
+def test_search_finds_a_late_request_after_the_latest_1024(browser: Browser, own, tmp_path: Path, engine_url: str) -> None:
+    url = own(router(tmp_path, engine_url, "queue = { trust_headers = true }")).ready["http"]
+    late = post(f"{url}/v1/completions", BODY | {"stream": True}, {"x-request-id": "late", "x-llm-d-slo-ttft-ms": "1"})
+    with ThreadPoolExecutor(16) as pool:
+        assert set(pool.map(lambda _: post(f"{url}/v1/completions", BODY | {"max_tokens": 1}).status, range(1_024))) == {200}
+    page = Watched(browser, url).open("#decisions")
+    find(page, re.findall(r'"id": ?"([^"]+)"', late.body.decode())[0])
+    row(page, "late").click()
+    expect(page.locator(".facts")).to_contain_text("Missed TTFT")
+
+
+def test_search_leads_to_the_router_that_has_the_request(browser: Browser, cluster: Role) -> None:
+    first, second = cluster.ready["routers"]
+    assert post(f"{second}/v1/completions", BODY, {"x-request-id": "it's elsewhere"}).status == 200
+    watched = Watched(browser, first)
+    page = watched.open("#decisions")
+    find(page, "it's elsewhere")
+    expect(page.locator(".empty code")).to_have_text("cairn explain --request 'it'\\''s elsewhere'")
+    watched.check()
+    page.get_by_role("link", name="router-2").click()
+    expect(row(page, "it's elsewhere")).to_be_visible()

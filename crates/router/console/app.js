@@ -1,8 +1,8 @@
 // The console: reads the router's routes every few seconds, and shows one of the views.
 import { Component, Fragment, html, render } from "./html.js";
 import { Denied, HOUR_MS, dropToken, get, getSamples, hasToken } from "./api.js";
-import { decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns } from "./columns.js";
-import { Decision, requestsOf } from "./decision.js";
+import { eventColumns, memberColumns, modelColumns, prefixColumns } from "./columns.js";
+import { Decisions, addressOf, readDecisions } from "./decisions.js";
 import { Findings } from "./findings.js";
 import { LostIndex, withOutdatedCaches } from "./lost_index.js";
 import { Queue } from "./queue.js";
@@ -56,6 +56,15 @@ function keepFocus() {
   if (document.activeElement === document.body) focusView();
 }
 
+/** An id that was pasted into the address isn't encoded, and may have a percent sign. */
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
 class App extends Component {
   constructor() {
     super();
@@ -64,6 +73,7 @@ class App extends Component {
       samples: [],
       stepMs: 5_000,
       range: 15,
+      search: "",
       text: "",
       pool: "",
       only: "",
@@ -81,11 +91,16 @@ class App extends Component {
     this.navigate();
   }
 
-  /** `#decisions/TRACE/TIME` names a decision, because clients may use a trace id several times. */
+  /** `#decisions/ID` is a search. `#decisions/ID/TIME` names a decision, because clients may use an id several times. */
   navigate(then) {
-    const [view, trace, at] = location.hash.slice(1).split("/");
+    const [view, encoded = "", at] = location.hash.slice(1).split("/");
     const known = VIEWS.some(([name]) => name === view) ? view : "workers";
-    this.setState({ view: known, opened: trace ? { trace, at: Number(at) } : null, decision: undefined, worker: null }, () => {
+    const id = known === "decisions" ? decoded(encoded) : "";
+    const opened = id && at ? { id, at: Number(at) } : null;
+    // An opened decision leads back to the search that found it.
+    const search = opened ? this.state.search : id;
+    const found = search === this.state.search ? this.state.found : undefined;
+    this.setState({ view: known, opened, search, found, decision: undefined, worker: null }, () => {
       then?.();
       this.poll();
     });
@@ -108,7 +123,7 @@ class App extends Component {
     if (event.key === "Escape") {
       // The first worker has the id 0.
       if (this.state.worker != null) this.closeWorker();
-      else if (this.state.opened) location.hash = "decisions";
+      else if (this.state.opened) location.hash = addressOf(this.state.search);
       else if (typing) focusView();
     } else if (!typing && event.key === "/") {
       document.getElementById("filter")?.focus();
@@ -141,17 +156,11 @@ class App extends Component {
   }
 
   async read() {
-    const { view, opened, decision, paused, samples, queue } = this.state;
+    const { view, samples, queue } = this.state;
     const reads = [get("fleet").then((fleet) => ({ fleet: withOutdatedCaches(fleet) }))];
     reads.push(getSamples("history", samples).then((page) => ({ samples: page.samples, stepMs: page.step_ms })));
-    if (view === "decisions" && opened && (!decision || decision.targets?.ended === false)) {
-      reads.push(
-        get(`decisions?limit=100&trace_id=${encodeURIComponent(opened.trace)}`).then((page) => ({
-          decision: requestsOf(page).find((one) => one.at_ms === opened.at) ?? null,
-        })),
-      );
-    } else if (view === "decisions" && !paused) {
-      reads.push(get("decisions?summary=true&limit=200").then((page) => ({ decisions: requestsOf(page).slice(0, 200) })));
+    if (view === "decisions") {
+      reads.push(readDecisions(this.state));
     } else if (view === "prefixes") {
       reads.push(get("prefixes?limit=200"));
     } else if (view === "index") {
@@ -207,24 +216,9 @@ class App extends Component {
 
   view(state) {
     const { fleet, view } = state;
+    const set = (change) => this.setState(change);
     if (view === "decisions") {
-      if (state.opened) return html`<${Decision} decision=${state.decision} />`;
-      const open = (row) => (location.hash = `decisions/${row.trace_id}/${row.at_ms}`);
-      return html`<section class="page">
-        <div class="bar-of-tools">
-          <h2>Decisions</h2>
-          <p class="hint">The latest of this router. In pools of more than 128 workers, one a second is kept.</p>
-          <button type="button" aria-pressed=${state.paused ? "true" : "false"} onClick=${() => this.setState({ paused: !state.paused })}>Pause</button>
-        </div>
-        <${Table}
-          label="Decisions"
-          columns=${decisionColumns(state.decisions ?? [])}
-          rows=${state.decisions ?? []}
-          id=${(row) => `${row.trace_id}-${row.at_ms}`}
-          open=${open}
-          empty=${state.decisions ? "No requests yet." : "Loading…"}
-        />
-      </section>`;
+      return html`<${Decisions} ...${state} set=${set} again=${() => this.setState({ found: undefined }, () => this.poll())} />`;
     }
     if (view === "prefixes") {
       return html`<section class="page">
@@ -260,7 +254,7 @@ class App extends Component {
     if (view === "savings") return html`<${Savings} savings=${state.savings} recent=${state.recentSavings} />`;
     if (view === "traffic") return html`<${Traffic} traffic=${state.traffic} />`;
     if (view === "queue") return html`<${Queue} queue=${state.queue} range=${state.range} colours=${this.colours()} />`;
-    return html`<${Workers} ...${state} set=${(change) => this.setState(change)} close=${() => this.closeWorker()} />`;
+    return html`<${Workers} ...${state} set=${set} close=${() => this.closeWorker()} />`;
   }
 }
 

@@ -1,7 +1,7 @@
 // The columns of all tables except that of candidates.
 import { html } from "./html.js";
 import { Name } from "./decision.js";
-import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, reusedShare, short, stateOf, syncOf, time, whyUnsent } from "./format.js";
+import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, reusedShare, short, stateOf, statusOf, syncOf, time } from "./format.js";
 
 export const Badge = ({ table, name }) => {
   const [kind, text, meaning] = look(table, name);
@@ -23,6 +23,7 @@ const cells = (key, label, hint, width, cell) => ({
 });
 
 const poolColumn = { key: "pool", label: "Pool", width: "100px", fit: true, value: (row) => row.pool, cell: (row) => html`<span title=${row.pool}>${row.pool || "unknown"}</span>` };
+const tenantColumn = { key: "tenant", label: "Tenant", width: "90px", fit: true, optional: true, value: (row) => row.tenant, cell: (row) => row.tenant || NONE };
 const groupColumn = { key: "group", label: "Group", hint: "Ranks that make each step together", width: "150px", optional: true, value: (row) => row.group, cell: (row) => (row.group ? html`<${Name} name=${row.group} />` : NONE) };
 
 export const modelColumns = [
@@ -60,10 +61,11 @@ const plainDecisionColumns = [
   { key: "at_ms", label: "Time", width: "84px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
   { key: "request_id", label: "Request", width: "290px", least: "90px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
   poolColumn,
+  tenantColumn,
   cells("tokens", "Prompt", "Prompt tokens", "76px", (n) => count(n || null)),
   { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", least: "90px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen && row.tokens ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
   { key: "chosen", label: "Worker", width: "256px", least: "150px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
-  { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason?.replaceAll("_", " ") ?? whyUnsent(row) },
+  { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason?.replaceAll("_", " ") ?? statusOf(row) },
   cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "80px", duration),
 ];
 
@@ -128,7 +130,7 @@ const latency = (key, label, hint) => cells(key, label, hint, "92px", duration);
 const allTrafficColumns = [
   { ...poolColumn, label: "Model" },
   { key: "class", label: "Class", width: "80px", fit: true, optional: true, value: (row) => row.class, cell: (row) => row.class || NONE },
-  { key: "tenant", label: "Tenant", width: "90px", fit: true, optional: true, value: (row) => row.tenant, cell: (row) => row.tenant || NONE },
+  tenantColumn,
   cells("requests", "Requests", "Requests that have ended", "90px", count),
   cells("failed", "Failed", "Status 429 or 5xx, or the response broke off", "72px", (n) => (n ? html`<span class="badge bad">${count(n)}</span>` : "0")),
   {

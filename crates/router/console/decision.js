@@ -1,7 +1,7 @@
 // One routing decision with the terms of every candidate.
 import { html } from "./html.js";
 import { Table } from "./table.js";
-import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, reusedShare, splitName, time, whyUnsent } from "./format.js";
+import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, reusedShare, splitName, statusOf, time } from "./format.js";
 
 // The terms of the cost. Each has a column, and a colour in the bar.
 const PARTS = [
@@ -118,9 +118,6 @@ const Bar = ({ row, longest }) => html`<span class="bar" aria-hidden="true">
   ${PARTS.map(({ key, label, colour }) => row[key] > 0 && html`<i class=${colour} title=${label} style=${{ width: `${(100 * row[key]) / longest}%` }}></i>`)}
 </span>`;
 
-/** The decisions and the unsent requests of a page of `/cairn/decisions`, newest first. */
-export const requestsOf = ({ decisions, unsent = [] }) => [...decisions, ...unsent].sort((a, b) => b.at_ms - a.at_ms);
-
 const Facts = ({ facts }) => html`<dl class="facts">
   ${facts.filter(Boolean).map(([name, value]) => html`<div><dt>${name}</dt><dd title=${value}>${value}</dd></div>`)}
 </dl>`;
@@ -131,38 +128,52 @@ function requestFacts(request) {
     ["Request", request_id],
     ["Trace", trace_id],
     ["Time", time(at_ms)],
-    ["Pool", pool],
+    pool && ["Pool", pool],
+    request.tenant && ["Tenant", request.tenant],
   ];
   if (!targets) return Number.isInteger(request.class) ? [...facts, ["Class", classOf(request)]] : facts;
   const named = [targets.ttft_ms && `TTFT ${duration(targets.ttft_ms)}`, targets.tpot_ms && `TPOT ${duration(targets.tpot_ms)}`];
   return [...facts, ["Class", classOf(targets)], ["SLOs", named.filter(Boolean).join(", ")], ["Outcome", look(OUTCOMES, outcomeOf(targets))[1]]];
 }
 
-/** `decision`: an element of `/cairn/decisions`; `undefined` while it is loaded, `null` if the router has forgotten it. */
-export function Decision({ decision }) {
+/** What the client saw, and where each attempt went. */
+function clientFacts({ request }) {
+  if (!request) return [];
+  const attempts = request.attempts.map(({ worker, failure }) => `${worker ?? "a removed worker"}${failure ? ` (${words(failure)})` : ""}`);
+  return [
+    ["Client got", request.status == null ? "No end yet" : `${statusOf(request)}; ${times(request)}`],
+    attempts.length > 1 && ["Attempts", attempts.join(", then ")],
+  ];
+}
+
+/**
+ * `decision`: an element of `/cairn/decisions`; `undefined` while it is loaded, `null` if the router doesn't have it. The page then shows
+ * `missing`. `back` is the address of the list.
+ */
+export function Decision({ decision, missing, back }) {
   const keys = PARTS.map(({ label, colour, hint }) => html`<span class="key" title=${hint}><i class=${`swatch ${colour}`}></i>${label}</span>`);
   // The link is the same element in every state, so that it keeps the focus.
   return html`<section class="page">
     <div class="bar-of-tools">
-      <a class="back" href="#decisions">← All decisions</a>
+      <a class="back" href=${back}>← Decisions</a>
       ${decision && html`<h2>${decision.candidates ? "Decision" : "Request without a worker"}</h2>`}
       ${decision?.candidates && html`<span class="keys">${keys}</span>`}
     </div>
-    <${Details} decision=${decision} />
+    ${decision === null ? html`<p class="empty">${missing}</p>` : html`<${Details} decision=${decision} />`}
   </section>`;
 }
 
 function Details({ decision }) {
   if (decision === undefined) return html`<p class="empty">Loading…</p>`;
-  if (decision === null) return html`<p class="empty">This router no longer has the decision: it keeps the latest ones only.</p>`;
   const { candidates } = decision;
-  if (!candidates) return html`<${Facts} facts=${[...requestFacts(decision), ["Ended with", whyUnsent(decision)]]} />`;
+  if (!candidates) return html`<${Facts} facts=${[...requestFacts(decision), ["Ended with", statusOf(decision)], ...clientFacts(decision)]} />`;
 
   const total = (row) => PARTS.reduce((sum, { key }) => sum + Math.max(row[key], 0), 0);
   const longest = Math.max(...candidates.map(total), 1e-6);
   const chosen = candidates.find((row) => row.worker === decision.chosen);
   const facts = [
     ...requestFacts(decision),
+    ...clientFacts(decision),
     ["Prompt", decision.tokens ? `${count(decision.tokens)} tokens, ${percent(reusedShare(decision.tokens, chosen?.new_tokens))} reused` : "Not read; routed by load"],
     chosen && cached(chosen) > chosen.gpu_tokens && ["Cached tokens", tiers(chosen)],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
@@ -172,6 +183,7 @@ function Details({ decision }) {
     decision.real && ["Real", times(decision.real)],
     ["Decided in", `${decision.took_us} µs`],
     ["Tokens known", decision.degraded ? `not exactly: ${words(decision.degraded)}` : "exactly"],
+    decision.workers > candidates.length && ["Candidates", `the best ${candidates.length} of ${count(decision.workers)}`],
     decision.shadow && ["Shadow policy", decision.shadow],
   ];
   return html`

@@ -105,7 +105,7 @@ export const OUTCOMES = {
 export const outcomeOf = ({ outcome, ended }) => outcome ?? (ended ? "unjudged" : "running");
 export const classOf = (targets) => (targets.class_name ? `${targets.class_name} (${targets.class})` : String(targets.class));
 
-/** Why a request never got a worker. */
-export const whyUnsent = ({ status, code }) => `${status} ${code.replaceAll("_", " ")}`;
+/** How a request has ended. Only the router's own errors and broken responses have a code. */
+export const statusOf = ({ status, code }) => (code ? `${status} ${code.replaceAll("_", " ")}` : String(status));
 
 export const look = (table, key) => table[key] ?? ["idle", key, ""];

@@ -9,6 +9,7 @@ pub(crate) mod model_name;
 pub(crate) mod pooling;
 pub(crate) mod reader;
 pub(crate) mod recorder;
+pub(crate) mod response_id;
 pub(crate) mod skim;
 pub(crate) mod sse;
 pub(crate) mod usage;

@@ -13,6 +13,7 @@ use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
 use super::pooling::PoolingReader;
 use super::recorder::Recorder;
+use super::response_id::{IdSearch, ResponseId};
 use super::skim::Skim;
 use super::sse::{Pieces, SseReader, Stage};
 use super::usage::{Usage, usage_in_tail};
@@ -50,6 +51,7 @@ pub(crate) struct ResponseReader {
     /// Reads the events first, if the router has asked for token ids.
     pub recorder: Option<Box<Recorder>>,
     end: Option<ExchangeEnd>,
+    id: IdSearch,
 }
 
 enum Content {
@@ -119,6 +121,7 @@ impl ResponseReader {
             },
             recorder: None,
             end: None,
+            id: IdSearch::default(),
         }
     }
 
@@ -141,6 +144,7 @@ impl ResponseReader {
 
     /// Reads a frame. Returns the bytes for the client, which may be empty.
     pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
+        self.id.push(&data);
         match &mut self.content {
             Content::Events(events) => match &mut self.recorder {
                 None => events.push(data),
@@ -254,6 +258,11 @@ impl ResponseReader {
             (_, Some(ExchangeEnd::ClientGone) | None) => ("client_gone", false),
             (_, Some(ExchangeEnd::Complete)) => ("done", false),
         }
+    }
+
+    /// The response's id, for the first call after it has arrived.
+    pub(crate) fn take_id(&mut self) -> Option<ResponseId> {
+        self.id.found.take()
     }
 
     pub(crate) fn status(&self) -> StatusCode {

@@ -486,6 +486,7 @@ impl WaitingRoom {
             request_id: exchange.request_id.clone(),
             trace: exchange.trace,
             pool: pool.to_owned(),
+            tenant: parsed.tenant.clone(),
             class,
             targets: targets.map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
             outcome: Default::default(),

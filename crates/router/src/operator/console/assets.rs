@@ -18,7 +18,7 @@ const JS: &str = "text/javascript; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Path below `/cairn/console`, content type and content of each file.
-static FILES: [(&str, &str, &[u8]); 24] = [
+static FILES: [(&str, &str, &[u8]); 25] = [
     ("", HTML, include_bytes!("../../../console/index.html")),
     ("/console.css", CSS, include_bytes!("../../../console/console.css")),
     (
@@ -41,6 +41,7 @@ static FILES: [(&str, &str, &[u8]); 24] = [
     ("/summary.js", JS, include_bytes!("../../../console/summary.js")),
     ("/workers.js", JS, include_bytes!("../../../console/workers.js")),
     ("/lost_index.js", JS, include_bytes!("../../../console/lost_index.js")),
+    ("/decisions.js", JS, include_bytes!("../../../console/decisions.js")),
     ("/table.js", JS, include_bytes!("../../../console/table.js")),
     (
         "/vendor/preact.js",

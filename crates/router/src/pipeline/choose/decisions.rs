@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
+use crate::output::response_id::ResponseId;
 use crate::pipeline::choose::notable_requests::NotableRequests;
 use crate::pipeline::choose::past_decision::PastDecision;
 use crate::pipeline::choose::past_request::PastRequest;
@@ -26,7 +27,7 @@ pub(crate) struct DecisionFilter {
     pub request_id: Option<String>,
     /// Trace id as hexadecimal text.
     pub trace_id: Option<String>,
-    /// Request id or trace id.
+    /// Request id, trace id, or the id in the response's body.
     pub any_id: Option<String>,
 }
 
@@ -35,15 +36,20 @@ impl DecisionFilter {
         self.request_id.is_some() || self.trace_id.is_some() || self.any_id.is_some()
     }
 
-    fn matches(&self, request_id: &HeaderValue, trace: TraceContext) -> bool {
+    fn matches(&self, request: &PastRequest) -> bool {
+        self.matches_ids(&request.request_id, request.trace, request.response_id.get().copied())
+    }
+
+    fn matches_ids(&self, request_id: &HeaderValue, trace: TraceContext, response_id: Option<ResponseId>) -> bool {
         let has_request_id = |id: &String| request_id.as_bytes() == id.as_bytes();
         let has_trace_id = |id: &String| trace.trace_id_hex() == *id;
+        let has_response_id = |id: &String| response_id == Some(ResponseId::of(id.as_bytes()));
         self.request_id.as_ref().is_none_or(has_request_id)
             && self.trace_id.as_ref().is_none_or(has_trace_id)
             && self
                 .any_id
                 .as_ref()
-                .is_none_or(|id| has_request_id(id) || has_trace_id(id))
+                .is_none_or(|id| has_request_id(id) || has_trace_id(id) || has_response_id(id))
     }
 }
 
@@ -94,7 +100,7 @@ impl RecentDecisions {
     /// Up to `limit` requests with targets that match and never got a worker, newest first.
     pub(crate) fn find_unsent(&self, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
         self.unsent
-            .find(|one| filter.matches(&one.request_id, one.trace), limit)
+            .find(|one| filter.matches_ids(&one.request_id, one.trace, None), limit)
     }
 
     /// Up to `limit` notable requests that have the filter's id and no decision, newest first.
@@ -123,7 +129,7 @@ impl RecentDecisions {
         let mut found = Vec::new();
         for ring in &self.rings.lock()[usize::from(must_be_complete)..] {
             let entries = ring.decisions.iter();
-            let matching = entries.filter(|(_, request)| filter.matches(&request.request_id, request.trace));
+            let matching = entries.filter(|(_, request)| filter.matches(request));
             found.extend(matching.rev().take(limit).cloned());
         }
         let recent: HashSet<u64> = found.iter().map(|(decision, _)| decision.record.ordinal).collect();
@@ -142,7 +148,6 @@ impl RecentDecisions {
         if !filter.has_id() {
             return Vec::new();
         }
-        self.notable
-            .find(|request| filter.matches(&request.request_id, request.trace))
+        self.notable.find(|request| filter.matches(request))
     }
 }

@@ -9,12 +9,17 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::metrics::savings::Account;
+use crate::output::response_id::ResponseId;
 use crate::pipeline::choose::past_decision::PastDecision;
 
 /// The attempts of one request, and its end.
 pub(crate) struct PastRequest {
     pub request_id: HeaderValue,
     pub trace: TraceContext,
+    pub response_id: OnceLock<ResponseId>,
+    /// Names the tenant, once the model is known.
+    pub account: OnceLock<Arc<Account>>,
     received: Instant,
     attempts: Mutex<Vec<Attempt>>,
     end: OnceLock<End>,
@@ -52,6 +57,8 @@ impl PastRequest {
         Self {
             request_id,
             trace,
+            response_id: OnceLock::new(),
+            account: OnceLock::new(),
             received,
             attempts: Mutex::default(),
             end: OnceLock::new(),
@@ -99,10 +106,12 @@ impl PastRequest {
         size_of::<Self>() + self.request_id.len() + of_attempts.sum::<usize>()
     }
 
-    /// Adds the request's ids to a decision's JSON.
+    /// Adds the request's ids and tenant to a decision's JSON.
     pub(super) fn identified(&self, mut value: Value) -> Value {
         value["request_id"] = json!(self.request_id.to_str().unwrap_or_default());
         value["trace_id"] = json!(self.trace.trace_id_hex());
+        let tenant = self.account.get().map(|account| account.tenant());
+        value["tenant"] = json!(tenant.filter(|name| !name.is_empty()));
         value
     }
 

@@ -18,6 +18,7 @@ use crate::api::Endpoint;
 use crate::body::ScannedBody;
 use crate::metrics::savings::Account;
 use crate::metrics::traffic::Group;
+use crate::output::response_id::ResponseId;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::trials::participant::Participant;
 use crate::record::Sender;
@@ -97,6 +98,7 @@ impl Journal {
     pub(crate) fn target(&mut self, model: Option<&str>, account: &Arc<Account>, engine_type: Option<&'static str>) {
         let Some(entries) = &mut self.entries else { return };
         entries.progress.account = Some(Arc::clone(account));
+        entries.progress.past.account.get_or_init(|| Arc::clone(account));
         if let Some(description) = &mut entries.description {
             description.model = model.map(str::to_owned);
             description.engine_type = engine_type;
@@ -187,6 +189,13 @@ impl Journal {
     pub(crate) fn answered(&mut self, account: Option<Arc<Account>>, prompt_tokens: u32) {
         self.note(|progress| progress.account = account);
         self.prompt_tokens(prompt_tokens);
+    }
+
+    /// The response has named its id. A stream that another engine continues keeps the first one.
+    pub(crate) fn response_id(&mut self, id: ResponseId) {
+        self.note(|progress| {
+            progress.past.response_id.get_or_init(|| id);
+        });
     }
 
     /// The first token of a streamed response came, `after` the request did.

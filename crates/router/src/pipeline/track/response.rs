@@ -187,6 +187,9 @@ impl TrackedResponse {
     }
 
     fn follow_stage(&mut self) {
+        if let Some(id) = self.reader.take_id() {
+            self.journal.response_id(id);
+        }
         if self.reader.stage() <= self.stage {
             return;
         }

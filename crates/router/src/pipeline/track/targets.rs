@@ -10,7 +10,7 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::config::QueueConfig;
+use crate::config::{QueueConfig, TenantConfig};
 use crate::metrics::targets::Outcome;
 
 /// Maximum number of unsent requests kept: as many as decisions.
@@ -47,6 +47,7 @@ pub(crate) struct TargetedRequest {
     pub request_id: HeaderValue,
     pub trace: TraceContext,
     pub pool: String,
+    pub tenant: Option<Arc<TenantConfig>>,
     pub class: RequestClass,
     /// The TTFT SLO and the TPOT SLO.
     pub targets: [Option<Duration>; 2],
@@ -121,6 +122,7 @@ impl Unsent {
             "trace_id": self.request.trace.trace_id_hex(),
             "at_ms": self.at_ms,
             "pool": self.request.pool,
+            "tenant": self.request.tenant.as_ref().map(|tenant| &tenant.name),
             "status": self.status,
             "code": self.code,
             "targets": self.request.to_json(),

@@ -189,6 +189,9 @@ impl PassedResponse {
     /// Reads a chunk, and returns the bytes for the client.
     fn chunk(&mut self, data: Bytes) -> Bytes {
         let filtered = self.reader.push(data.clone());
+        if let Some(id) = self.reader.take_id() {
+            self.journal.response_id(id);
+        }
         if self.reader.stage() == Stage::Output {
             self.note_first_token();
             self.approve();
