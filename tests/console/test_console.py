@@ -378,7 +378,7 @@ def test_first_command_of_the_readme_fills_the_charts(browser: Browser, pytestco
         if pytestconfig.option.pictures:
             page.get_by_label("Charts").select_option("5 min")
             page.wait_for_timeout(1_000 * PICTURE_S)
-            light.picture("light", height=490)
+            light.picture("light", height=515)
     finally:
         cluster.stop()
 
@@ -408,7 +408,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     expect(page.locator("tbody tr.marked")).to_contain_text("Chosen")
     dark.check()
     if pytestconfig.option.pictures:
-        dark.picture("dark", height=440)
+        dark.picture("dark", height=450)
     for view in ["prefixes", "index", "events", "savings", "traffic"]:
         dark.open(f"#{view}")
         if view != "events":
