@@ -41,7 +41,8 @@ def planned(options: str) -> dict[Command, dict]:
     simulated = {name: int(value) for name, value in re.findall(r"--([a-z-]+) (\d+)\b", settings["replay"])}
     commands = {}
     for role in NIXL if simulated.get("prefill") else ["both"]:
-        steps = [step for step in settings["steps"] if step["program"] == "vllm" and re.search(f"each ({role} )?engine", step["place"])]
+        # Only the first sentence of a place says which engines get the step.
+        steps = [step for step in settings["steps"] if step["program"] == "vllm" and re.match(f"[^.]*each ({role} )?engine", step["place"])]
         commands[Command("vllm", f"{role}: {options}", words(" ".join(step["text"] for step in steps)))] = simulated | {"role": role}
     return commands
 
