@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import secrets
 import signal
 import ssl
@@ -113,8 +114,8 @@ class Fleet:
 
     def cairn(self, *arguments: str, **variables: str) -> Outcome:
         """Runs a command as an operator who has read `operator.env`, and has then set these variables."""
-        lines = re.findall(r"^export (\w+)='(.*)'$", (self.files / "operator.env").read_text(), re.MULTILINE)
-        environment = os.environ | dict(lines) | variables
+        words = shlex.split((self.files / "operator.env").read_text(), comments=True)
+        environment = os.environ | dict(word.split("=", 1) for word in words if word != "export") | variables
         done = subprocess.run([cairn_binary(), *arguments], env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
         return Outcome(done.returncode, done.stdout or done.stderr)
 
