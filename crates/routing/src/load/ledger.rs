@@ -102,6 +102,8 @@ struct WorkerLoad {
     /// Sequence slots; 0 if unknown.
     slots: u32,
     slow_uploads: u32,
+    /// The guessed tokens that have begun to run since the latest report, and in the interval before it. A report is older than its arrival.
+    unreported_tokens: [u64; 2],
     meter: Meter,
     /// The current period with prefills of this router; `None` if there is no measurable period.
     period: Option<Period>,
@@ -221,6 +223,7 @@ impl Ledger {
     ) -> Option<ReservationId> {
         let demand = RequestLoad {
             memory_tokens,
+            guessed_tokens: context_tokens.saturating_sub(memory_tokens),
             context_tokens,
             sequences,
             ..RequestLoad::default()
@@ -327,7 +330,11 @@ impl Ledger {
         (reservation.stage, reservation.since) = (Stage::Decode, now);
         let slot = reservation.slot;
         let demand = reservation.demand;
-        let own = &mut self.workers[slot.at()].own;
+        let worker = &mut self.workers[slot.at()];
+        if worker.reported.fresh(now).is_some() {
+            worker.unreported_tokens[0] += u64::from(demand.guessed_tokens);
+        }
+        let own = &mut worker.own;
         own.decode_tokens += u64::from(demand.memory_tokens);
         own.context_tokens += u64::from(demand.context_tokens);
         self.update_meter(now, slot);
@@ -414,6 +421,8 @@ impl Ledger {
 
     /// Applies an engine's load report.
     pub(crate) fn on_report(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
+        let unreported = &mut self.worker_mut(slot).unreported_tokens;
+        *unreported = [0, unreported[0]];
         self.count_sequences(now, slot, report);
         let others = self.others(slot).requests;
         self.worker_mut(slot).reported.update(now, report, others);
@@ -489,6 +498,10 @@ impl Ledger {
             own_idle: now.since(worker.last_first_token.unwrap_or_default()),
             limit: worker.limit(now),
             slow_uploads: worker.slow_uploads,
+            unreported_tokens: match fresh {
+                Some(_) if worker.own.requests > 0 => worker.unreported_tokens.iter().sum(),
+                Some(_) | None => 0,
+            },
             group: worker
                 .group
                 .map_or_else(GroupLoad::default, |id| self.groups.all[id].load),

@@ -152,6 +152,11 @@ impl Routing {
             } else {
                 0
             },
+            guessed_tokens: if decodes_here {
+                request.guessed_tokens().min(choice.terms.new_tokens)
+            } else {
+                0
+            },
             context_tokens: if decodes_here { context_tokens } else { 0 },
             done_work: self
                 .ledger

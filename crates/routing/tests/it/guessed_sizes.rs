@@ -162,6 +162,28 @@ fn only_the_report_shows_that_media_fill_the_memory() {
 }
 
 #[test]
+fn guess_takes_memory_only_until_reports_can_show_it() {
+    for (reports, has_room) in [(1, false), (2, true)] {
+        let routing = &mut with_memory(100_000);
+        teach_large_size(routing, Modality::Image);
+        let report = |routing: &mut Routing, running| {
+            let nearly_empty = LoadReport {
+                running,
+                kv_usage: 0.01,
+                ..LoadReport::default()
+            };
+            routing.handle_worker(NOW, WorkerId(0), WorkerEvent::Load(nearly_empty));
+        };
+        report(routing, 0);
+        let prompt = media(routing, Modality::Image, [0]);
+        assert!(starts(routing, &showing(&prompt)));
+
+        (0..reports).for_each(|_| report(routing, 1));
+        assert_eq!(starts(routing, &showing(&prompt)), has_room, "{reports}");
+    }
+}
+
+#[test]
 fn guess_excludes_a_short_context_only_beside_a_long_one() {
     let mut all = workers(2);
     all[0].max_model_len = 8_000;

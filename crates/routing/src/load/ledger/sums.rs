@@ -16,6 +16,8 @@ pub(crate) struct RequestLoad {
     /// Tokens that the request adds to the KV cache while the response is generated. Requests with a common prefix
     /// share blocks.
     pub memory_tokens: u32,
+    /// Further memory that the prompt probably takes. See [`Load::unreported_tokens`].
+    pub guessed_tokens: u32,
     /// Context tokens that each decode step reads.
     pub context_tokens: u32,
     /// Work that the worker has already done on earlier waiting prefills.
@@ -119,6 +121,8 @@ pub struct Load {
     /// This router's requests that wait for their clients to send the rest of the body. They take no slot. But they count as running,
     /// so that uploads are spread over the workers, and a drain waits for them.
     pub slow_uploads: u32,
+    /// The guessed tokens of this router's requests that have begun to run too recently for `kv_usage`.
+    pub unreported_tokens: u64,
     /// The load of the worker's DP group, as of the last change or decision.
     pub group: GroupLoad,
 }
@@ -134,7 +138,8 @@ impl Load {
 
     /// KV memory of the running requests, by the engine's report or by the reservations.
     pub(crate) fn running_tokens(&self, capacity_tokens: u64) -> u64 {
-        (capacity_tokens * u64::from(self.kv_usage) / 1024).max(self.own.decode_tokens + self.others.decode_tokens)
+        let reported = capacity_tokens * u64::from(self.kv_usage) / 1024;
+        (reported + self.unreported_tokens).max(self.own.decode_tokens + self.others.decode_tokens)
     }
 
     /// Estimated time that the worker has already spent on the prefill at the head of its queue, at most the whole prefill.
