@@ -170,10 +170,10 @@ def test_invalid_file_keeps_the_aliases_and_is_named(today):
     router = today.router([MockEngine()], pool=[{"name": "m", "aliases": ["gpt"]}])
     for wrong in ('["gpt"', '["gpt", "gpt"]'):
         rewrite(router, '["gpt"]', wrong)
-        wait_until("the warning", lambda: "previous aliases stay" in str(router.status()))
+        wait_until("the warning", lambda: "is invalid" in problems(router, "unapplied_change"))
         assert ask(router, "gpt").status == 200
         rewrite(router, wrong, '["gpt"]')
-        wait_until("the warning ends", lambda: "previous aliases stay" not in str(router.status()))
+        wait_until("the warning ends", lambda: not problems(router, "unapplied_change"))
 
 
 def test_key_decides_the_class_and_its_slos(today):

@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 import tomllib
 from pathlib import Path
 from types import SimpleNamespace
@@ -83,7 +84,6 @@ def test_aliases_and_tenants_wait_for_a_setting_that_needs_a_restart(today):
     file.write_text(toml({"pool": [{"name": "m", "aliases": ["new"]}]}))
     change(router, aliases_file=str(file), pool=[], tenant=[team | {"models": ["new"]}])
     wait_until("the finding", lambda: "because aliases_file has changed" in problems(router, "unapplied_change"))
-    wait_until("the warning", lambda: "previous aliases stay" in str(router.status()))
     assert [ask(router, "gpt", each).status for each in (key, gone_key)] == [200, 401]
 
 
@@ -99,9 +99,9 @@ def test_first_tenant_ends_the_other_routers_key_check(today):
 def test_other_change_is_a_finding_until_it_is_undone(today):
     index, engine = today.index(), MockEngine()
     today.agent(index, [{"url": engine.url}])
-    router, setting = today.router_of(index, [engine]), "[queue]\ntarget_ttft_ms = 5\n"
+    router, setting = today.router_of(index, [engine]), "[picker]\nmax_streams = 5\n"
     add(router, setting)
-    wait_until("the finding", lambda: "queue.target_ttft_ms" in problems(router, "unapplied_change"))
+    wait_until("the finding", lambda: "picker.max_streams" in problems(router, "unapplied_change"))
     file = next(today.folder.glob("index-*.toml"))
     file.write_text("max_connections_typo = 1\n" + file.read_text())
 
@@ -109,9 +109,19 @@ def test_other_change_is_a_finding_until_it_is_undone(today):
         return today.run("doctor", "--index", index, "--router", router.url)
 
     wait_until("doctor names the index node's file", lambda: f"{file.name} is invalid" in said(), pause=0.5)
-    assert said().count("queue.target_ttft_ms") == 1
+    assert f"router {router.url} on {socket.gethostname()}" in said()
+    assert said().count("picker.max_streams") == 1
     remove(router, setting)
     wait_until("the finding ends", lambda: not problems(router, "unapplied_change"))
+
+
+def test_pool_with_a_missing_file_or_another_router_is_held(today):
+    pool = {"name": "m", "aliases": ["gpt"]}
+    router = today.router([MockEngine()], pool=[pool])
+    for more, cause in [({"tokenizer": str(today.folder / "absent")}, "doesn't exist"), ({"pass_through_url": "http://a"}, "pass_through")]:
+        change(router, pool=[pool | {"aliases": ["new"]} | more])
+        wait_until("the finding", lambda cause=cause: cause in problems(router, "unapplied_change"))
+        assert [ask(router, name).status for name in ("gpt", "new")] == [200, 404]
 
 
 def test_routers_of_up_follow_the_users_file(today):

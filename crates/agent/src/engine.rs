@@ -270,6 +270,7 @@ impl EngineTask {
             prefix_queries: metrics.prefix_queries,
             prefix_hits: metrics.prefix_hits,
             age_ms: 0,
+            release: cairn_telemetry::RELEASE.to_owned(),
             processed_tokens: metrics.processed_tokens,
             generated_tokens: metrics.generated_tokens,
             max_model_len: self

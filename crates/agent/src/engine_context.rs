@@ -22,4 +22,6 @@ pub struct EngineContext {
     pub advertiser: Arc<Advertiser>,
     /// The addresses of the engine's further Pods, registered at each discovery.
     pub followers: Arc<parking_lot::Mutex<Vec<std::net::IpAddr>>>,
+    /// Identifies the engine's Pod, so that a later Pod at its address doesn't inherit its drain.
+    pub pod: Option<u64>,
 }

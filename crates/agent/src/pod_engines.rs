@@ -318,6 +318,7 @@ impl PodEngines {
         let mut engine_context = self.engine_context.clone();
         let followers = Arc::new(Mutex::new(followers));
         engine_context.followers = followers.clone();
+        engine_context.pod = Some(xxhash_rust::xxh3::xxh3_64(pod.uid.as_bytes()));
         if !pod.node.is_empty() {
             engine_context.host.clone_from(&pod.node);
         }

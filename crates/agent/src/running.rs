@@ -194,6 +194,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         load: LoadPublisher::start(nodes.clone()),
         advertiser: Arc::new(Advertiser::new(&config, &nodes.addresses())),
         followers: Arc::default(),
+        pod: None,
     };
     let stop = CancellationToken::new();
     let mut engines = JoinSet::new();

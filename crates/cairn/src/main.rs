@@ -57,6 +57,11 @@ enum Command {
     Router(roles::RouterArgs),
     /// Run a store for KV blocks in this host's CPU memory, which engines use through LMCache.
     Tier(roles::RoleArgs),
+    /// Store the tenants, pools and queue of all routers that follow the cluster, and wait until they serve with them. Exit code 1: a
+    /// router doesn't, or nothing was stored.
+    Apply(Box<operator::ApplyArgs>),
+    /// List the changes that operators have made, or show a version of the cluster's configuration.
+    History(operator::HistoryArgs),
     /// Take an engine out of service; with --wait, hand its conversations over first.
     Drain(operator::DrainArgs),
     /// Set the routing policy of a pool.
@@ -121,6 +126,8 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Doctor(args) => return Ok(operator::doctor(&args)),
         Command::Explain(args) => operator::explain(args),
         Command::Report(args) => operator::report(args),
+        Command::Apply(args) => operator::apply(&args),
+        Command::History(args) => operator::history(&args),
         Command::Drain(args) => operator::drain(args),
         Command::Members(args) => operator::members(args),
         Command::Policy(args) => operator::policy(args),

@@ -57,6 +57,10 @@ checks! {
             threshold: format!("For the warning, the view is older than {}.", millis(limit::VIEW_AGE_MS_MAX)),
             remedy: "List all index nodes in the router's `index`, and check that it reaches them. If its view still differs, restart the router.",
         }
+        RoutersDiffer = "routers_differ" [Error] {
+            meaning: "Routers of one cluster have different tenants, keys, pools or queue settings. So a key may work at only some of them.",
+            remedy: "Let all routers follow the cluster, and run [`cairn apply`](apply.md). Or give all routers the same files.",
+        }
         RouterTokens = "router_tokens" [Warning] {
             meaning: "A router's token ids differ from those of the engines. It requests the ids of each prompt from an engine, or follows \
                 conversations by their content.",
@@ -616,6 +620,12 @@ checks! {
             meaning: "A router's saved configuration is invalid, or has changes that need a restart. For other roles, `cairn doctor` reports \
                 [`configuration`](#configuration).",
             remedy: "Correct the file, or restart the router.",
+        }
+        ClusterConfiguration = "cluster_configuration" [Error] {
+            meaning: "A router follows the cluster, but doesn't have its [present configuration](apply.md#if-something-fails). It has none, can't use \
+                or save the latest version, has lost the index, or has a version that a restore has removed.",
+            threshold: format!("The index counts as lost after {}.", millis(limit::VIEW_AGE_MS_MAX)),
+            remedy: "Run `cairn apply` with the latest file. It names each router that doesn't follow, with the cause.",
         }
         UnmatchedSetting = "unmatched_setting" [Warning, Note] {
             meaning: "A [name in the configuration](models.md) matches nothing, an alias has no effect, or keys of a section are ignored. This is \

@@ -7,11 +7,15 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{Command, FeatureLevel};
 use parking_lot::Mutex;
+use tonic::Status;
 
+use crate::config::Config;
 use crate::node::Node;
 
 /// How often the leader checks who supports what.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Maximum number of one node's subscribers that are named.
+const NAMED_MAX: usize = 64;
 
 /// The feature levels of the subscribers that are connected to this node.
 #[derive(Default)]
@@ -44,13 +48,14 @@ impl Subscribers {
         }
     }
 
-    /// The highest level that this node and all subscribers support, and the subscriber that supports the least, if
-    /// below the node's own level.
+    /// The highest level that this node and all subscribers support, and the subscribers that support less than the node.
     pub(crate) fn supported(&self) -> (FeatureLevel, Option<String>) {
         let levels = self.levels.lock();
-        match levels.values().min_by_key(|(_, level)| *level) {
-            Some((name, level)) if *level < FeatureLevel::LATEST => (*level, Some(name.clone())),
-            Some(_) | None => (FeatureLevel::LATEST, None),
+        let behind = || levels.values().filter(|(_, level)| *level < FeatureLevel::LATEST);
+        let names = Vec::from_iter(behind().take(NAMED_MAX).map(|(name, _)| name.as_str())).join(", ");
+        match behind().map(|(_, level)| *level).min() {
+            Some(level) => (level, Some(names)),
+            None => (FeatureLevel::LATEST, None),
         }
     }
 }
@@ -64,6 +69,37 @@ pub(crate) struct Support {
 }
 
 impl Node {
+    /// The level that the cluster has switched on.
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        self.consensus.read(|state| state.registry().feature_level)
+    }
+
+    /// Switches the latest level on at once if all support it. An operator who has set a longer delay keeps that.
+    pub(crate) async fn raise_level_early(&self) -> Result<(), Status> {
+        let is_usual = self.config.feature_level_delay_s <= Config::default().feature_level_delay_s;
+        if is_usual && self.supported_level().await.level == FeatureLevel::LATEST {
+            self.switch_on(FeatureLevel::LATEST).await?;
+        }
+        Ok(())
+    }
+
+    /// Why the cluster lacks a level, and what to do.
+    pub(crate) async fn why_level_lacks(&self) -> String {
+        match &self.supported_level().await.held_back_by[..] {
+            [] => format!(
+                "it will be switched on within {} s (feature_level_delay_s) or soon after; retry then",
+                self.config.feature_level_delay_s
+            ),
+            names => format!("upgrade {}, and retry", names.join(", ")),
+        }
+    }
+
+    async fn switch_on(&self, level: FeatureLevel) -> Result<(), Status> {
+        self.commit(&Command::SetFeatureLevel { level }).await?;
+        tracing::info!(level = level.0, "feature level switched on");
+        Ok(())
+    }
+
     /// Queries all members for the level that members and subscribers support.
     pub(crate) async fn supported_level(&self) -> Support {
         let view = self.consensus.view();
@@ -90,6 +126,16 @@ impl Node {
                 held_back_by.push(who);
             }
             level = level.min(supported);
+        }
+        // A router's name may be random, so operators need its address.
+        for router in self.loads.routers().iter().filter(|router| !router.url.is_empty()) {
+            for names in &mut held_back_by {
+                let parts = names.split(' ').map(|part| match part.strip_prefix(&router.name) {
+                    Some(comma @ ("" | ",")) => format!("{} at {}{comma}", router.name, router.url),
+                    Some(_) | None => part.to_owned(),
+                });
+                *names = Vec::from_iter(parts).join(" ");
+            }
         }
         Support { level, held_back_by }
     }
@@ -123,9 +169,8 @@ pub(crate) async fn run(node: Weak<Node>) {
         if since.elapsed() < Duration::from_secs(node.config.feature_level_delay_s) {
             continue;
         }
-        match node.commit(&Command::SetFeatureLevel { level }).await {
-            Ok(_) => tracing::info!(level = level.0, "feature level switched on"),
-            Err(status) => tracing::debug!(message = status.message(), "the feature level isn't switched on yet"),
+        if let Err(status) = node.switch_on(level).await {
+            tracing::debug!(message = status.message(), "the feature level isn't switched on yet");
         }
     }
 }

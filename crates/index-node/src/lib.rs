@@ -14,6 +14,8 @@ mod disk_alarm;
 mod feature_levels;
 mod feed_log;
 mod feed_snapshot;
+mod history;
+mod known_routers;
 mod leadership;
 mod leases;
 mod lmcache;

@@ -8,9 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
-use cairn_proto::v1::{Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, SoftFrame, SoftFrames};
+use cairn_proto::v1::{
+    Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, RouterStatus, SoftFrame, SoftFrames,
+};
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
+
+use crate::known_routers::KnownRouters;
 
 /// Reservations of a router expire this long after the router's last frame.
 const ROUTER_TTL: Duration = Duration::from_secs(1);
@@ -46,6 +50,7 @@ struct Table {
     routers: HashMap<String, Entry>,
     /// The last findings of each router.
     findings: HashMap<String, (Instant, RouterNotes)>,
+    known_routers: KnownRouters,
 }
 
 /// How many frames of a group were accepted or ignored.
@@ -169,6 +174,20 @@ impl LoadHub {
         loads.map(|(source, _)| source.clone()).collect()
     }
 
+    /// The release of each source's agent.
+    pub(crate) fn agent_releases(&self) -> HashMap<String, String> {
+        let release = |(source, kept): (&String, &Entry)| match &kept.frame.frame {
+            Some(Frame::Load(load)) => Some((source.clone(), load.release.clone())),
+            Some(Frame::Router(_) | Frame::Reused(_)) | None => None,
+        };
+        self.table.lock().loads.iter().filter_map(release).collect()
+    }
+
+    /// The routers that have sent notes lately.
+    pub(crate) fn routers(&self) -> Vec<RouterStatus> {
+        self.table.lock().known_routers.list(Instant::now())
+    }
+
     /// The findings of all routers, each once.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let table = self.table.lock();
@@ -231,6 +250,7 @@ impl LoadHub {
         let now = Instant::now();
         let mut table = self.table.lock();
         table.loads.retain(|_, kept| now.duration_since(kept.at) < LOAD_TTL);
+        table.known_routers.expire(now);
         table.routers.retain(|_, kept| now.duration_since(kept.at) < ROUTER_TTL);
         table
             .findings
@@ -249,6 +269,7 @@ impl Table {
         if let Some(Frame::Router(router)) = &frame.frame
             && let Some(notes) = &router.notes
         {
+            self.known_routers.hear(&router.router, notes, now);
             self.findings.insert(
                 router.router.clone(),
                 (

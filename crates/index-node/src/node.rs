@@ -47,6 +47,9 @@ pub(crate) struct Node {
     pub(crate) loads: Arc<LoadHub>,
     pub(crate) batcher: Batcher,
     pub(crate) leases: Leases,
+    /// Held while the leader checks and commits a change that depends on the previous one.
+    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) started: Instant,
     pub(crate) metrics: Metrics,
     pub(crate) starvation: Mutex<Starvation>,
     /// Whether `config.advertise` was configured. Otherwise the value is only the address that this node listens on.
@@ -202,6 +205,7 @@ impl Node {
         v1::Member {
             starved_elections,
             stall_ms,
+            release: cairn_telemetry::RELEASE.to_owned(),
             id: view.node,
             address,
             role: view.role.to_owned(),

@@ -72,6 +72,14 @@ impl Peers {
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
+    pub(crate) fn configure(
+        &self,
+        address: &str,
+    ) -> Result<v1::configure_client::ConfigureClient<AuthChannel>, Status> {
+        let channel = self.channel(address).map_err(|error| invalid_channel(&error))?;
+        Ok(v1::configure_client::ConfigureClient::new(channel))
+    }
+
     pub(crate) fn load_sync(&self, address: &str) -> Result<v1::soft_client::SoftClient<AuthChannel>, Status> {
         Ok(v1::soft_client::SoftClient::new(
             self.channel(address).map_err(|error| invalid_channel(&error))?,
@@ -133,6 +141,12 @@ pub(crate) fn forwarded<T>(message: T) -> Request<T> {
         .metadata_mut()
         .insert(FORWARDED, tonic::metadata::AsciiMetadataValue::from_static("1"));
     request
+}
+
+/// Like [`forwarded`], for an operator's call. It keeps its author.
+pub(crate) fn forwarded_change<T>(request: Request<T>) -> Request<T> {
+    let author = cairn_proto::author_of(&request);
+    cairn_proto::with_author(forwarded(request.into_inner()), &author)
 }
 
 fn failed(status: &Status) -> TransportError {

@@ -181,6 +181,8 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
         subscribers: Subscribers::default(),
         loads: Arc::new(LoadHub::default()),
         leases: Leases::default(),
+        changing: tokio::sync::Mutex::default(),
+        started: std::time::Instant::now(),
         metrics,
         has_configured_address,
         starvation: Mutex::default(),

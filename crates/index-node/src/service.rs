@@ -1,7 +1,9 @@
 //! The gRPC services of an index node.
 
 mod admin;
+mod configure;
 mod discovery;
+mod drain;
 mod feed;
 mod forward;
 mod ingest;
@@ -10,6 +12,7 @@ mod members;
 mod push;
 mod raft;
 mod shared_stores;
+mod status;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -48,6 +51,8 @@ pub(crate) fn router(mut server: tonic::transport::Server, node: Arc<Node>, cred
     let soft = v1::soft_server::SoftServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let raft = v1::raft_server::RaftServer::new(service.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
     let discovery = v1::discovery_server::DiscoveryServer::new(service.clone());
+    let configure =
+        v1::configure_server::ConfigureServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let admin = v1::admin_server::AdminServer::new(service);
     server
         .add_service(credentials.guard(ingest))
@@ -55,5 +60,6 @@ pub(crate) fn router(mut server: tonic::transport::Server, node: Arc<Node>, cred
         .add_service(credentials.guard(soft))
         .add_service(credentials.guard(discovery))
         .add_service(credentials.guard(raft))
+        .add_service(credentials.guard(configure))
         .add_service(credentials.guard(admin))
 }

@@ -2,7 +2,7 @@
 
 use cairn_blocks::ClusterSeed;
 
-use crate::{Batch, FeatureLevel, HolderId, Incarnation, Seq, SourceId, SourceSpec, WorkerId};
+use crate::{Batch, Change, Effect, FeatureLevel, HolderId, Incarnation, Sealed, Seq, SourceId, SourceSpec, WorkerId};
 
 /// A command in the replicated log.
 #[expect(
@@ -67,6 +67,20 @@ pub enum Command {
         /// The level, which all members and feed subscribers support.
         level: FeatureLevel,
     },
+    /// Makes an operator's change, and lists it in the history. From [`FeatureLevel::OPERATIONS`] on.
+    Operate {
+        /// The entry of the history.
+        change: Change,
+        /// What changes.
+        effect: Effect,
+    },
+    /// Adds a part of the next version of the configuration, for [`Effect::Configure`]. From [`FeatureLevel::OPERATIONS`] on.
+    Stage {
+        /// The number of bytes before this part.
+        offset: u64,
+        /// The bytes.
+        part: Sealed,
+    },
 }
 
 /// Result of applying a command.
@@ -78,7 +92,7 @@ pub enum Reply {
     Register(RegisterOutcome),
     /// Results of [`Command::Batches`], one per batch in the same order.
     Batches(Vec<BatchOutcome>),
-    /// The source, worker or pool doesn't exist, or the incarnation is outdated.
+    /// The source, worker or pool doesn't exist, or the incarnation or version is outdated.
     Unknown,
 }
 

@@ -41,6 +41,8 @@ pub struct Description {
     pub stages: u32,
     /// The addresses of the engine's further Pods, which have no API server. Only as many are registered as fit.
     pub followers: Vec<IpAddr>,
+    /// Identifies the engine's Pod, if it has one.
+    pub pod: Option<u64>,
     /// Whether the agent wants the worker to drain.
     pub is_leaving: bool,
 }
@@ -94,6 +96,7 @@ impl Description {
             lockstep: Lockstep::default(),
             stages: 1,
             followers: Vec::new(),
+            pod: None,
             is_leaving: false,
         }
     }

@@ -10,7 +10,9 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(0);
     /// Adds [`crate::Role::Store`], and snapshots of version 3.
     pub const STORES: Self = Self(2);
+    /// Adds [`crate::Command::Operate`], [`crate::Command::Stage`], and snapshots of version 4.
+    pub const OPERATIONS: Self = Self(3);
     /// The highest level that this build supports. Level 1 added [`crate::Command::SetFeatureLevel`], snapshots of version 2
     /// and log entries above 64 KiB.
-    pub const LATEST: Self = Self::STORES;
+    pub const LATEST: Self = Self::OPERATIONS;
 }

@@ -6,12 +6,15 @@
 
 pub mod codec;
 mod command;
+mod configuration;
 mod description;
 mod digest;
 mod directory;
+mod drains;
 mod engine_type;
 mod feature_level;
 mod hint;
+mod history;
 mod ids;
 mod leaving;
 mod lockstep;
@@ -28,12 +31,15 @@ mod state;
 mod transfer_domain;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
+pub use configuration::{CONFIGURATION_BYTES_MAX, Configurations, Sealed, Stamp, Version};
 pub use description::{Caching, Description, Packed, PeerTier};
 pub use digest::{HolderDigest, mix, mix_sum};
 pub use directory::Directory;
+pub use drains::{Drain, Drains};
 pub use engine_type::EngineType;
 pub use feature_level::FeatureLevel;
 pub use hint::prefetch;
+pub use history::{CHANGE_TEXT_BYTES_MAX, Change, Effect, History};
 pub use ids::{ByWorker, HolderId, Incarnation, LogIndex, Seq, SourceId, WorkerId};
 pub use lockstep::{Lockstep, LockstepSetting};
 pub use op::{Batch, DegradedReason, Op, SyncState};

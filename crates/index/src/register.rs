@@ -47,6 +47,9 @@ impl IndexState {
             Some(id) if self.can_resume(id, spec, resume) => self.resume(id, spec),
             Some(_) | None => self.begin(at, spec, present, of_worker),
         };
+        if let RegisterOutcome::Registered { worker, .. } = outcome {
+            self.registry.restore_drain(worker);
+        }
         self.registry_changed();
         outcome
     }

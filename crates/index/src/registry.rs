@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_blocks::{BlockSize, ChunkRule, ClusterSeed, InvalidChunkRule};
 
 use crate::{
-    Description, EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, Packed, Seq, SourceId, SyncState, WorkerId,
+    Configurations, Description, Drains, EngineType, FeatureLevel, History, HolderId, Incarnation, LogIndex, Packed,
+    Seq, SourceId, SyncState, WorkerId,
 };
 
 /// The part of a request that a worker can serve.
@@ -231,6 +232,12 @@ pub struct Registry {
     pub holders: BTreeMap<HolderId, Holder>,
     /// The feature level that the cluster has switched on.
     pub feature_level: FeatureLevel,
+    /// The drains that operators have started.
+    pub drains: Drains,
+    /// The changes that operators have made.
+    pub history: History,
+    /// The tenants, pools and queue for routers that follow the cluster.
+    pub configurations: Configurations,
     /// Incremented with every change, so that readers know when to rebuild derived tables.
     pub version: u64,
 }

@@ -5,8 +5,9 @@ use std::sync::OnceLock;
 use crate::digest::scramble;
 use crate::reach::ReachTables;
 use crate::{
-    Batch, BatchOutcome, Command, DegradedReason, HolderDigest, HolderId, Incarnation, LeaseState, LogIndex, Op, Query,
-    READ_AHEAD, Registry, Reply, Residency, Seq, SourceId, Stored, SyncState, WorkerId, WorkerOverlap,
+    Batch, BatchOutcome, Command, DegradedReason, FeatureLevel, HolderDigest, HolderId, Incarnation, LeaseState,
+    LogIndex, Op, Query, READ_AHEAD, Registry, Reply, Residency, Seq, SourceId, Stored, SyncState, WorkerId,
+    WorkerOverlap,
 };
 
 /// Digest of an [`IndexState`], without the applied index.
@@ -86,9 +87,22 @@ impl IndexState {
             Command::SetPolicy { pool, policy } => self.set_policy(pool, policy),
             Command::SetFeatureLevel { level } => {
                 if *level > self.registry.feature_level {
+                    if (self.registry.feature_level..=*level).contains(&FeatureLevel::OPERATIONS) {
+                        self.registry.adopt_drains();
+                    }
                     self.registry.feature_level = *level;
                     self.registry_changed();
                 }
+                Reply::Done
+            }
+            Command::Operate { change, effect } => self.operate(change, effect),
+            Command::Stage { offset, part } => {
+                let is_allowed = self.registry.feature_level >= FeatureLevel::OPERATIONS;
+                if !is_allowed || !self.registry.configurations.stage(*offset, part) {
+                    return Reply::Unknown;
+                }
+                // Routers have nothing to rebuild yet.
+                self.registry_digest = OnceLock::new();
                 Reply::Done
             }
         }
@@ -201,6 +215,9 @@ impl IndexState {
     }
 
     fn set_draining(&mut self, worker: WorkerId, draining: bool) -> Reply {
+        // The end of an agent's drain doesn't end an operator's.
+        let known = self.registry.workers.get(&worker);
+        let draining = draining || known.is_some_and(|known| self.registry.has_drain(known));
         let Some(found) = self.registry.workers.get_mut(&worker) else {
             return Reply::Unknown;
         };
@@ -211,7 +228,7 @@ impl IndexState {
         Reply::Done
     }
 
-    fn set_policy(&mut self, pool: &str, policy: &str) -> Reply {
+    pub(crate) fn set_policy(&mut self, pool: &str, policy: &str) -> Reply {
         if policy.len() > crate::register::NAME_BYTES_MAX {
             return Reply::Unknown;
         }

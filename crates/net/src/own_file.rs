@@ -3,17 +3,20 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// The end of a draft's name. Other programs use `.tmp`, `.new` and `.part` for their own files.
 const DRAFT_SUFFIX: &str = ".cairn-draft";
+/// The mode that leaves the permissions to the umask.
+const ANYBODY: u32 = 0o666;
 
 /// Writes `parts` to `path`. Readers see the old content or the new one, but a crash of the host may leave an empty file.
 ///
 /// # Errors
 /// The file can't be written.
 pub fn replace(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    write_draft(path, parts)?;
+    write_draft(path, parts, ANYBODY)?;
     fs::rename(draft_of(path), path)
 }
 
@@ -22,7 +25,19 @@ pub fn replace(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
 /// # Errors
 /// The file can't be written.
 pub fn replace_durably(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    write_draft(path, parts)?.sync_data()?;
+    replace_with_mode(path, parts, ANYBODY)
+}
+
+/// Like [`replace_durably`], for a file with secrets. Only its owner can read it.
+///
+/// # Errors
+/// The file can't be written.
+pub fn replace_privately(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
+    replace_with_mode(path, parts, 0o600)
+}
+
+fn replace_with_mode(path: &Path, parts: &[&[u8]], mode: u32) -> io::Result<()> {
+    write_draft(path, parts, mode)?.sync_data()?;
     fs::rename(draft_of(path), path)?;
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
@@ -42,7 +57,7 @@ pub fn is_draft(name: &str) -> bool {
     name.ends_with(DRAFT_SUFFIX)
 }
 
-fn write_draft(path: &Path, parts: &[&[u8]]) -> io::Result<File> {
+fn write_draft(path: &Path, parts: &[&[u8]], mode: u32) -> io::Result<File> {
     let draft = draft_of(path);
     // Opening an existing draft would follow a link.
     if let Err(error) = fs::remove_file(&draft)
@@ -50,7 +65,7 @@ fn write_draft(path: &Path, parts: &[&[u8]]) -> io::Result<File> {
     {
         return Err(error);
     }
-    let mut file = File::create_new(draft)?;
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(draft)?;
     for part in parts {
         file.write_all(part)?;
     }

@@ -7,6 +7,7 @@ mod caches;
 mod certificates;
 mod clocks;
 mod configs;
+mod differences;
 mod directories;
 mod engines;
 mod events;
@@ -81,6 +82,7 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     let mut findings = Findings::default();
     index::check(&fleet, &mut findings);
     routers::check(&fleet, &mut findings);
+    differences::check(&fleet, &mut findings);
     outcomes::check(&fleet, &mut findings);
     pods::check(&fleet, &mut findings);
     engines::check(&fleet, &mut findings);

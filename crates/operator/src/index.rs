@@ -99,7 +99,15 @@ pub fn run(args: IndexArgs) -> anyhow::Result<()> {
         Some(IndexCommand::Snapshot(SnapshotCommand::Restore { file, config, json })) => {
             let (state, config) = (read(&file)?.0, read_index_config(&config)?);
             let node = config.node_id;
+            let version = state.registry().configurations.present_number();
             block_on(async { Ok(cairn_index_node::restore(config, state).await?) })?;
+            if version > 0 {
+                output::note(format!(
+                    "warning: the backup has version {version} of the configuration, which can bring back keys that were revoked since. \
+                     Routers keep a later version, but a new router takes this one. Run `cairn apply` with the latest file as soon as \
+                     the index runs"
+                ));
+            }
             if json {
                 output::line(json!({"restored": true, "node": node}).to_string());
             } else {

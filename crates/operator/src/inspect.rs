@@ -17,6 +17,7 @@ use anyhow::bail;
 use cairn_cli::output;
 use cairn_net::security::{AuthChannel, Caller, Credentials};
 use cairn_net::{cause_of, is_from_http_server};
+use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1::admin_client::AdminClient;
 use clap::Args;
 use tokio::net::TcpStream;
@@ -57,7 +58,8 @@ impl IndexAccess {
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.call_on(|channel| request(AdminClient::new(channel))).await
+        self.call_on(|channel| request(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)))
+            .await
     }
 
     /// Like [`IndexAccess::call`], for any service.
@@ -93,6 +95,18 @@ impl IndexAccess {
             }
         }
         Err(last)
+    }
+
+    /// The same index, called with the cluster token in a `file` if there is one.
+    pub fn with_cluster_token(&self, file: Option<&std::path::PathBuf>) -> Self {
+        let mut index = self.clone();
+        index.access.cluster_token_file = file.cloned().or(index.access.cluster_token_file);
+        index
+    }
+
+    /// Whether the user has named an index, or one listens on this host.
+    pub async fn finds_cluster(&self) -> bool {
+        self.access.config_path().is_some() || self.addresses().await.is_ok()
     }
 
     /// The token and certificates to send.

@@ -3,6 +3,7 @@
 //! Services convert requests with [`TryFrom`], which treats requests as untrusted input: sizes are limited, and errors
 //! name the field. Replies are converted with [`From`].
 
+mod author;
 mod convert;
 mod finding;
 
@@ -11,3 +12,4 @@ pub use convert::{BatchAnswer, RegisterAnswer, WireError, check_push, check_reus
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 #[rustfmt::skip]
 pub mod v1;
+pub use author::{author_of, with_author};

@@ -184,6 +184,7 @@ impl DataDir {
         reject_files(dir, "log", is_mistaken_by_sled)?;
         for part in PARTS {
             std::fs::create_dir_all(dir.join(part)).map_err(|error| failed(dir, "create its subdirectories", error))?;
+            close_to_others(&dir.join(part)).map_err(|error| failed(dir, "make its subdirectories private", error))?;
         }
         Ok(Self {
             dir: dir.to_owned(),
@@ -341,6 +342,15 @@ pub(crate) fn write_durably(
     drop(file);
     std::fs::rename(&temporary, dir.join(name))?;
     File::open(dir)?.sync_all()
+}
+
+/// The log and the snapshots have the secrets of the tenants' salts.
+fn close_to_others(path: &Path) -> std::io::Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+    match std::fs::metadata(path)?.permissions().mode() {
+        mode if mode & 0o007 == 0 => Ok(()),
+        mode => std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode & !0o077)),
+    }
 }
 
 #[cfg(test)]

@@ -79,8 +79,8 @@ pub trait Role: 'static {
     fn source_file(_config: &Self::Config) -> Option<&Path> {
         None
     }
-    /// Removes the settings whose changes need no restart. `at_start` is the file at the role's start.
-    fn remove_followed(_saved: &mut toml::Table, _at_start: &toml::Table) {}
+    /// Removes the settings whose changes need no restart.
+    fn remove_followed(_saved: &mut toml::Table) {}
     /// Checks the settings alone, without reading a file or reporting a warning.
     ///
     /// # Errors

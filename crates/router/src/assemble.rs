@@ -7,13 +7,13 @@ use cairn_net::security::Credentials;
 
 use crate::access::engine_keys::EngineKeys;
 use crate::access::operator_auth::OperatorAuth;
-use crate::access::tenants::Tenants;
 use crate::config::Config;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
 use crate::fleet::on_demand::OnDemand;
 use crate::fleet::routing_core::RoutingCore;
 use crate::front::Front;
+use crate::live::Live;
 use crate::metrics::{Metrics, at_zero};
 use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
@@ -33,17 +33,16 @@ use crate::upstream::Upstream;
 /// Builds the front end and all other parts of a router that knows no engine yet. `name` is the router's name in the
 /// cluster.
 pub(crate) fn assemble(
-    config: Config,
+    live: Arc<Live>,
     name: String,
     routing: RoutingCore,
     engine_keys: EngineKeys,
-    tenants: Tenants,
     credentials: &Credentials,
 ) -> Front {
-    let cluster = Arc::new(Cluster::new(&config, engine_keys.clone()));
-    let config = Arc::new(config);
+    let config = Arc::clone(&live.host);
+    let cluster = Arc::new(Cluster::new(live, engine_keys.clone()));
     cluster.memory.open(&config.data_dir);
-    let proxy = proxy(&config, &cluster, Arc::new(routing), engine_keys, tenants, credentials);
+    let proxy = proxy(&config, &cluster, Arc::new(routing), engine_keys, credentials);
     let admission = Arc::new(Admission::new(proxy.metrics.in_flight.clone()));
     let limits = BodyLimits {
         bytes_max: config.max_body_bytes,
@@ -52,6 +51,7 @@ pub(crate) fn assemble(
     let bodies = BodyReader::new(limits, config.body_memory_bytes, config.max_connections);
     let operator = Arc::new(Operator {
         name,
+        host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         url: Default::default(),
         config: config.clone(),
         auth: OperatorAuth::new(&config, credentials.clone(), proxy.preparer.tenants.clone()),
@@ -85,7 +85,6 @@ fn proxy(
     cluster: &Arc<Cluster>,
     routing: Arc<RoutingCore>,
     engine_keys: EngineKeys,
-    tenants: Tenants,
     credentials: &Credentials,
 ) -> Proxy {
     let metrics = Metrics::new();
@@ -119,7 +118,7 @@ fn proxy(
         cluster: cluster.clone(),
         routing: chooser.routing.clone(),
         on_demand: Arc::new(OnDemand::new(cluster.clone(), upstream.clone())),
-        tenants: Arc::new(tenants),
+        tenants: cluster.live.tenants.clone(),
         engine_keys,
         checks_engine_keys: config.checks_engine_keys(),
         tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
@@ -131,9 +130,10 @@ fn proxy(
         preparer,
         chooser,
         tracker: Arc::new(Tracker {
+            live: cluster.live.clone(),
             config: config.clone(),
             metrics: metrics.clone(),
-            consumers: Arc::new(Consumers::new(config.clone(), metrics.clone(), notable)),
+            consumers: Arc::new(Consumers::new(cluster.live.clone(), metrics.clone(), notable)),
             recordings: Arc::default(),
             timers: Arc::default(),
             view: cluster.view().clone(),

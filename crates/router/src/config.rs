@@ -1,26 +1,28 @@
 //! The router's configuration: fields, defaults and validation.
 
 pub(crate) mod access;
+mod follow;
 pub(crate) mod for_training;
 mod picker;
 mod pool;
 mod queue;
 mod training;
 pub(crate) mod validate;
+mod warnings;
 
 use std::path::PathBuf;
 
 use cairn_checks::Check;
 use cairn_index::Role;
-use cairn_routing::PolicyConfig;
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads;
+pub use follow::Follow;
 pub use picker::{PickerConfig, PickerTls};
-pub(crate) use pool::routing_policy;
 pub use pool::{IgnoredSalt, PASS_THROUGH, PoolConfig};
+pub(crate) use pool::{read_template, routing_policy};
 pub use queue::{QueueConfig, TargetsConfig};
 pub use training::TrainingConfig;
 
@@ -66,7 +68,11 @@ pub struct Config {
     pub open: bool,
     /// File with SGLang's `--admin-api-key`, which it requires for loading and unloading adapters; empty for none.
     pub engine_admin_key_file: String,
-    /// Settings of single pools. Chat template settings must equal the engines' flags.
+    /// Where the tenants, pools and queue come from: `file`, or `cluster` for what `cairn apply` has stored. With `cluster`, this file
+    /// has no such sections, except for a pool's pass-through.
+    #[schemars(with = "String", extend("enum" = ["file", "cluster"]))]
+    pub follow: Follow,
+    /// Settings of single pools. Chat template settings must equal the engines' flags. Only changes of pass-through need a restart.
     pub pool: Vec<PoolConfig>,
     /// File whose `[[pool]]` sections have the aliases; empty for this file.
     pub aliases_file: String,
@@ -106,7 +112,8 @@ pub struct Config {
     pub shadow_policy: String,
     /// Whether the header `x-cairn-policy` may select the policy of a request.
     pub allow_policy_header: bool,
-    /// Directory for state that survives a restart (the last known engines, models and adapters, and whether there were tenants); empty for none.
+    /// Directory for state that survives a restart (the last known engines, models and adapters, whether there were tenants, and the
+    /// cluster's configuration); empty for none.
     pub data_dir: String,
     /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: they need the cluster token. If clients need no
     /// credential, those on this host need no token either.
@@ -156,7 +163,7 @@ pub struct Config {
     pub learn_speeds: bool,
     /// Maximum time in ms for running requests to finish when the router is stopped.
     pub drain_grace_ms: u64,
-    /// When requests wait in the router.
+    /// When requests wait in the router. Changes need no restart.
     pub queue: QueueConfig,
     /// The endpoint picker for gateways.
     pub picker: PickerConfig,
@@ -320,6 +327,7 @@ impl Default for Config {
             engines_check_keys: false,
             open: false,
             engine_admin_key_file: String::new(),
+            follow: Follow::File,
             pool: Vec::new(),
             aliases_file: String::new(),
             source_file: String::new(),
@@ -402,24 +410,6 @@ impl Config {
         security
     }
 
-    /// The warnings about tenants whose class doesn't exist.
-    pub(crate) fn class_warnings(&self, tenants: &[TenantConfig]) -> Vec<ConfigWarning> {
-        // A gateway's objectives are classes too.
-        if !self.picker.inference_pools.is_empty() {
-            return Vec::new();
-        }
-        let is_unknown = |class: &String| !class.is_empty() && !self.queue.classes.contains_key(class);
-        let problem = "queue.classes lacks this class, so the tenant has priority 0";
-        let remedy = "correct the name, or add the class";
-        let wrong = tenants
-            .iter()
-            .enumerate()
-            .filter(|(_, tenant)| is_unknown(&tenant.class));
-        wrong
-            .map(|(i, _)| ConfigWarning::new(format!("tenant[{i}].class"), problem, remedy).costly())
-            .collect()
-    }
-
     /// Whether the router at `pass_through_url` gets the clients' keys, and decides by them.
     pub(crate) fn other_router_checks_keys(&self, has_tenants: bool) -> bool {
         self.pass_through_checks_keys.unwrap_or(!has_tenants)
@@ -431,29 +421,14 @@ impl Config {
         io_threads::count(self.io_threads)
     }
 
-    /// Warns of wrong settings with which the router runs.
-    pub fn tolerate(&mut self) {
+    /// Warns of wrong settings of engines, with which the router runs.
+    pub fn warn_of_engines(&self) {
         // A trainer's router reads the ranks from its engines.
         for (i, engine) in self.engine.iter().enumerate().filter(|_| !self.training.enabled) {
             if engine.lockstep == cairn_index::LockstepSetting::Fixed(true) && engine.ranks < 2 {
                 let problem = "it has no effect, because the engine counts as one rank";
                 let remedy = "set its `ranks`, or write a name that all API servers of its group share";
                 ConfigWarning::new(format!("engine[{i}].lockstep"), problem, remedy).report();
-            }
-        }
-        for (i, pool) in self.pool.iter_mut().enumerate() {
-            if pool.options.is_empty() || PolicyConfig::by_name(&pool.policy).is_err() {
-                continue;
-            }
-            let Some(problem) = pool.options_problem(&self.policy) else {
-                continue;
-            };
-            ConfigWarning::new(format!("pool[{i}].options"), problem, "correct or remove them")
-                .costly()
-                .report();
-            if !pool.policy.is_empty() && pool.with_options(&pool.policy).is_err() {
-                pool.policy = "kv".into();
-                pool.options.clear();
             }
         }
     }

@@ -5,7 +5,6 @@
 //! an engine's models change.
 
 pub(crate) mod adapter_versions;
-pub(crate) mod aliases;
 pub(crate) mod chat_rules;
 pub(crate) mod cluster;
 pub(crate) mod common_pauses;
@@ -74,6 +73,8 @@ pub(crate) struct Fleet {
     /// The fleet reflects everything that was known at this time.
     built: Option<std::time::Instant>,
     pub is_training: bool,
+    /// The SLOs under `[queue]`.
+    general_targets: cairn_routing::Targets,
     /// The `known` names that are adapters.
     known_adapters: BTreeSet<String>,
     /// The aliases in force, each with the name that the alias stands for.
@@ -120,6 +121,7 @@ impl Default for Fleet {
             known: HashMap::new(),
             built: None,
             is_training: false,
+            general_targets: Default::default(),
             known_adapters: BTreeSet::new(),
             aliases: BTreeMap::new(),
             sections: Vec::new(),

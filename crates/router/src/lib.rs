@@ -19,12 +19,14 @@
 //! | `upstream` | the HTTP client for engines |
 //! | `access` | tenants, operators and the engines' keys |
 //! | `model_files` | finds and downloads the files of a model |
+//! | `live` | the tenants, pools and queue in force |
 //! | `fleet` | engines, pools, other routers and the routing core |
 //! | `tokenize` | the token ids of prompts |
 //! | `pipeline` | decides about a request, stage by stage |
 //! | `proxy` | carries requests to engines or to another router, and responses back |
 //! | `registry` | rebuilds the fleet when the index or an engine changes |
 //! | `operator` | status, findings, console and the other operator paths |
+//! | `following` | takes the versions of the cluster's configuration |
 //! | `driver` | polls the routing core |
 //! | `front` | the clients' port |
 //! | `picker` | the gateways' port |
@@ -42,8 +44,10 @@ mod config;
 mod driver;
 mod error;
 mod fleet;
+mod following;
 mod front;
 mod headers;
+mod live;
 mod metrics;
 mod model_files;
 mod operator;
@@ -61,10 +65,11 @@ mod tokenize;
 pub mod trial;
 mod upstream;
 
-pub use access::tenants::{listed_tenants, stays_closed};
 pub use config::{
-    Config, ConfigError, EngineConfig, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig,
-    SAVED_FILE, TenantConfig, TrainingConfig, finding_of,
+    Config, ConfigError, EngineConfig, Follow, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig,
+    QueueConfig, SAVED_FILE, TenantConfig, TrainingConfig, finding_of,
 };
+pub use live::files::listed_tenants;
+pub use live::{document, stays_closed};
 pub use operator::pool_summaries::pool_summary_json;
 pub use start::{Running, StartError, check, start};

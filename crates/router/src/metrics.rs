@@ -140,6 +140,7 @@ pub(crate) struct Metrics {
     pub new_tokens: Counter,
     pub tokenize_degraded: Family<Reason, Counter>,
     pub ready: Gauge,
+    pub configuration_version: Gauge,
     pub in_flight: Gauge,
     pub reservations: Gauge,
     pub router_seconds: Histogram,
@@ -246,6 +247,7 @@ impl Metrics {
                      engine's), media (image, audio or video), unsupported (the engine makes the prompt from \
                      more than the request)",
                 ),
+                configuration_version: add(r, "configuration_version", "Version of the cluster's configuration that the router serves with; 0 for none"),
                 ready: add(r, "ready", "1 if the router can serve requests, like /readyz, else 0"),
                 in_flight: add(r, "in_flight", "Requests whose response hasn't ended"),
                 reservations: add(r, "reservations", "Requests that are counted as load of a worker"),

@@ -40,6 +40,8 @@ use crate::upstream::Upstream;
 pub(crate) struct Operator {
     /// The router's name in the cluster.
     pub name: String,
+    /// The name of the router's host.
+    pub host: String,
     /// The router's base URL, once known.
     pub url: std::sync::OnceLock<String>,
     pub config: Arc<Config>,
@@ -60,6 +62,11 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
+    /// Where operators find this router. Its name may be random.
+    pub(crate) fn place(&self) -> String {
+        format!("{} on {}", self.url.get().unwrap_or(&self.config.listen), self.host)
+    }
+
     /// Makes a page that grows with the fleet.
     async fn page<T: Send + 'static>(
         self: &Arc<Self>,

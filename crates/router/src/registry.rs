@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{Command, IndexState, LogIndex, Registry, Role, SourceSpec, Tier, WorkerId, codec};
 use cairn_routing::{Routing, Setting, WorkerEvent, WorkerFacts};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::Config;
+use crate::config::{Config, QueueConfig};
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::health_checks::CheckTimes;
@@ -20,7 +21,9 @@ use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::{Fleet, groups};
 use crate::model_files::Sources;
 use crate::model_files::hub::Hub;
+use crate::pipeline::admit::shares::Shares;
 use crate::pipeline::choose::policies::pool_policy;
+use crate::pipeline::queue::settings;
 use crate::tokenize::pools::Tokenizers;
 use crate::upstream::Upstream;
 
@@ -48,6 +51,17 @@ pub(crate) struct Followers {
     pub tokenizers: Arc<Tokenizers>,
     /// For the health checks of new engines.
     pub upstream: Upstream,
+    pub shares: Arc<Shares>,
+    pub given: Mutex<Given>,
+}
+
+/// What the routing core has of the settings that change.
+#[derive(Default)]
+pub(crate) struct Given {
+    /// The gateways' queue, which is replaced with each change, and has the most classes.
+    queue: Arc<QueueConfig>,
+    /// The pools that have SLOs of their own there. A pool may lose its section, or the name that its section has.
+    pools: BTreeSet<String>,
 }
 
 /// Applies changes of the registry for as long as the router runs. `last_registry` is that of the previous run.
@@ -78,8 +92,15 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
             saved = Some((version, Instant::now()));
         }
         let pause = rebuild_pause(&parts.cluster.fleet());
-        tokio::time::sleep(pause).await;
-        let _ = tokio::time::timeout(IDLE_INTERVAL, parts.cluster.changed()).await;
+        let registry_changed = async {
+            tokio::time::sleep(pause).await;
+            let _ = tokio::time::timeout(IDLE_INTERVAL, parts.cluster.changed()).await;
+        };
+        // New tenants may need the new aliases, so those don't wait.
+        tokio::select! {
+            () = registry_changed => {}
+            () = parts.cluster.live.changed() => {}
+        }
     }
 }
 
@@ -184,15 +205,35 @@ fn update_routing(
             worker.engine.check_now();
         }
     }
+    configure_queue(parts, routing);
     configure_pools(parts, routing, fleet);
+}
+
+/// Gives the routing core the queue's limits and classes, if they have changed.
+fn configure_queue(parts: &Followers, routing: &mut Routing) {
+    let (sections, mut given) = (parts.cluster.live.sections(), parts.given.lock());
+    if Arc::ptr_eq(&given.queue, &sections.gateway_queue) {
+        return;
+    }
+    given.queue = Arc::clone(&sections.gateway_queue);
+    let queue = &sections.queue;
+    parts.shares.set_queue_places(queue.max_requests);
+    let limits = queue.enabled.then(|| settings::limits(&parts.config, queue));
+    for setting in [
+        Setting::Queue(limits),
+        Setting::Classes(settings::classes(&given.queue)),
+    ] {
+        let set = routing.configure(setting);
+        debug_assert!(set.is_ok(), "only a policy can be invalid");
+    }
 }
 
 /// Gives the routing core each pool's SLOs and policy.
 fn configure_pools(parts: &Followers, routing: &mut Routing, fleet: &Fleet) {
-    // A pool may have lost the name that its section has.
-    let previous = parts.cluster.fleet();
-    for pool in fleet.settings.keys().chain(previous.settings.keys()) {
-        let set = routing.configure(Setting::PoolTargets(pool, fleet.targets_of(&parts.config, pool)));
+    let mut given = parts.given.lock();
+    given.pools.extend(fleet.settings.keys().cloned());
+    for pool in &given.pools {
+        let set = routing.configure(Setting::PoolTargets(pool, fleet.targets_of(pool)));
         debug_assert!(set.is_ok(), "only a policy can be invalid");
     }
     for pool in &fleet.pools {

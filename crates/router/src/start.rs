@@ -15,17 +15,20 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::access::engine_keys::EngineKeys;
-use crate::access::tenants::Tenants;
+use crate::access::tenants::Clients;
 use crate::assemble::assemble;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, Follow};
 use crate::driver::Driver;
 use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
+use crate::following::{self, Kept};
 use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
-use crate::model_files::hub;
+use crate::live::Live;
+use crate::live::files::FileSource;
+use crate::model_files::{check_files, check_tokenizer};
 use crate::operator::readiness::{ready, ready_without_engines};
-use crate::operator::{Operator, console, endpoints};
+use crate::operator::{Operator, console, endpoints, findings};
 use crate::picker::objectives::Classes;
 use crate::picker::server::{Port, Server};
 use crate::pipeline::queue;
@@ -35,6 +38,8 @@ use crate::tokenize::samples;
 
 /// Maximum time for connections to close after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the last notes to reach the index, which otherwise takes the router for one that is cut off.
+const LAST_NOTES_TIME: Duration = Duration::from_millis(100);
 
 /// Why a router didn't start.
 #[derive(Debug, thiserror::Error)]
@@ -95,6 +100,7 @@ pub struct Running {
     /// Kept until the end, because connections send their last bytes after the server task has ended.
     _io_threads: Arc<IoThreads>,
     _ops: Option<OpsServer>,
+    _files: Option<FileSource>,
 }
 
 /// Starts a router.
@@ -114,11 +120,22 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let (listener, addr) = bind("listen", &config.listen)?;
     check_sources(&config)?;
     let last_registry = registry::load(&config.data_dir).map_err(|problem| StartError::file("data_dir", problem))?;
-    let front = Arc::new(build(config, &credentials)?);
-    let tenants = &front.proxy.preparer.tenants;
-    tenants
-        .keep_history()
-        .map_err(|problem| StartError::file("data_dir", problem))?;
+    let kept = match config.follow {
+        Follow::File => None,
+        Follow::Cluster => {
+            Kept::load(&config.data_dir, &config.cluster).map_err(|problem| StartError::file("data_dir", problem))?
+        }
+    };
+    let (front, files) = build(config, &credentials)?;
+    let front = Arc::new(front);
+    let live = &front.cluster.live;
+    let has_tenants = live.tenants.clients() == Clients::Tenants;
+    live.mark.begin(has_tenants);
+    if has_tenants {
+        live.mark
+            .record()
+            .map_err(|problem| StartError::file("data_dir", problem))?;
+    }
     credentials.watch(credential_metrics(&front.proxy.metrics.registry));
     let ops = open_metrics_port(&front.operator, &credentials).await?;
     let io_threads = IoThreads::start(front.config.io_thread_count()).map_err(StartError::IoThreads)?;
@@ -135,6 +152,9 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let (picker, [picker_addr, picker_health_addr]) =
         open_picker(&front, &credentials, &io_threads, &mut tasks).await?;
     tasks.spawn(find_own_url(front.operator.clone(), addr));
+    if front.config.follow == Follow::Cluster {
+        tasks.spawn(following::run(front.operator.clone(), kept));
+    }
     spawn_background(&front, credentials, last_registry, &mut tasks);
     tracing::info!(%addr, router = front.operator.name, "router started");
     Ok(Running {
@@ -148,6 +168,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
         tasks,
         _io_threads: io_threads,
         _ops: ops,
+        _files: files,
     })
 }
 
@@ -191,7 +212,7 @@ async fn open_picker(
     if config.listen.is_empty() {
         return Ok((None, addresses));
     }
-    let classes = Arc::new(Classes::new(front.config.clone()));
+    let classes = Arc::new(Classes::new(front.cluster.live.clone()));
     let server = Arc::new(Server::new(
         front.clone(),
         classes.clone(),
@@ -210,7 +231,7 @@ async fn open_picker(
         }
     }
     if !config.inference_pools.is_empty() {
-        tasks.spawn(classes.follow(front.proxy.chooser.routing.clone()));
+        tasks.spawn(classes.follow());
     }
     Ok((Some(server), addresses))
 }
@@ -231,8 +252,8 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     }
     warn_of_unusable_nodes(config, &credentials);
     check_sources(config)?;
-    let front = build(config.clone(), &credentials)?;
-    for (i, problem) in front.proxy.preparer.tenants.tolerated_problems().iter().enumerate() {
+    let (_, files) = build(config.clone(), &credentials)?;
+    for (i, problem) in files.iter().flat_map(FileSource::tolerated_problems).enumerate() {
         ConfigWarning::new(format!("tenants, problem {}", i + 1), problem, "the other tenants work").report();
     }
     Ok(())
@@ -266,17 +287,13 @@ fn parse_address(field: &str, text: &str) -> Result<SocketAddr, ConfigError> {
         .map_err(|_| ConfigError::new(field, format!("{text:?} is not an IP address with a port")))
 }
 
-/// Gives the routing core its settings.
+/// Gives the routing core the settings that don't change. It gets the others with the first fleet.
 fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyError> {
     routing.configure(Setting::View(ViewState::Absent))?;
     routing.configure(Setting::TimeLimits(TimeLimits {
         silence: (config.frozen_after_ms > 0).then(|| Micros::from_ms(config.frozen_after_ms)),
         quarantine: Micros::from_ms(config.quarantine_ms),
     }))?;
-    routing.configure(Setting::Queue(
-        config.queue.enabled.then(|| queue::settings::limits(config)),
-    ))?;
-    routing.configure(Setting::Classes(queue::settings::classes(&config.queue)))?;
     routing.configure(Setting::Training(config.training.enabled))?;
     routing.configure(Setting::LearnSpeeds(config.learn_speeds))?;
     routing.configure(Setting::RateAll(!config.shadow_policy.is_empty()))?;
@@ -290,6 +307,8 @@ fn followers(front: &Front) -> registry::Followers {
         routing: front.proxy.chooser.routing.clone(),
         tokenizers: front.proxy.preparer.tokenizers.clone(),
         upstream: front.proxy.upstream.clone(),
+        shares: front.proxy.preparer.shares.clone(),
+        given: Default::default(),
     }
 }
 
@@ -312,18 +331,21 @@ fn spawn_background(
     let (routing, waiting_room) = (proxy.chooser.routing.clone(), proxy.waiting_room.clone());
     tasks.spawn(Driver::new(cluster.clone(), routing, waiting_room, proxy.upstream.clone()).run());
     tasks.spawn(console::watch(front.operator.clone()));
-    let pools_have_slo = || {
-        let own = config.pool.iter().filter_map(|pool| pool.target_ttft_ms);
-        own.chain([config.queue.target_ttft_ms]).any(|ms| ms > 0)
+    let live = cluster.live.clone();
+    let needs_loads = move || {
+        let sections = live.sections();
+        let own = sections.pools.iter().filter_map(|pool| pool.target_ttft_ms);
+        let pools_have_slo = || own.chain([sections.queue.target_ttft_ms]).any(|ms| ms > 0);
+        live.host.training.enabled || queue::settings::needs_headroom(&sections.queue, pools_have_slo)
     };
-    if config.training.enabled || queue::settings::needs_headroom(&config.queue, pools_have_slo) {
-        tasks.spawn(crate::fleet::loads::run(
-            cluster.clone(),
-            proxy.chooser.routing.clone(),
-            proxy.upstream.clone(),
-        ));
-    }
-    tasks.spawn(crate::operator::findings::publish(front.operator.clone()));
+    let routing = proxy.chooser.routing.clone();
+    tasks.spawn(crate::fleet::loads::run(
+        cluster.clone(),
+        routing,
+        proxy.upstream.clone(),
+        needs_loads,
+    ));
+    tasks.spawn(findings::publish(front.operator.clone()));
     tasks.spawn(crate::operator::adapters::keep_loaded(front.operator.clone()));
     if !config.index.is_empty() {
         let nodes = cairn_net::IndexMembers::open(&config.index, credentials.clone(), config.data_dir.as_ref());
@@ -349,36 +371,17 @@ fn spawn_background(
 /// a request.
 fn check_sources(config: &Config) -> Result<(), ConfigError> {
     config.validate_sources()?;
-    let of_pools = config.pool.iter().enumerate();
-    let of_pools = of_pools.map(|(i, pool)| (format!("pool[{i}].tokenizer"), &pool.tokenizer));
-    for (field, directory) in std::iter::once(("tokenizer".to_string(), &config.tokenizer)).chain(of_pools) {
-        let is_on_hub = directory
-            .strip_prefix(hub::SCHEME)
-            .and_then(hub::Repository::parse)
-            .is_some();
-        if !directory.is_empty() && !is_on_hub && !std::path::Path::new(directory).exists() {
-            let problem = format!("{directory:?} doesn't exist; write the directory with the model's tokenizer.json");
-            return Err(ConfigError::new(&field, problem));
-        }
-    }
-    for (i, pool) in config.pool.iter().enumerate() {
-        if !pool.chat_template.is_empty() && !std::path::Path::new(&pool.chat_template).is_file() {
-            let problem = format!(
-                "{:?} is not a file; write the file that the engines use as --chat-template",
-                pool.chat_template
-            );
-            return Err(ConfigError::new(&format!("pool[{i}].chat_template"), problem));
-        }
-    }
-    Ok(())
+    check_tokenizer("tokenizer", &config.tokenizer)?;
+    let mut pools = config.pool.iter().enumerate();
+    pools.try_for_each(|(i, pool)| check_files(i, pool))
 }
 
 fn load_credentials(config: &Config) -> Result<Credentials, SecurityError> {
     config.effective_security().load_for(Caller::Router)
 }
 
-/// Reads the keys and makes the parts.
-fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError> {
+/// Reads the keys and makes the parts. The source is `None` if the router follows the cluster.
+fn build(config: Config, credentials: &Credentials) -> Result<(Front, Option<FileSource>), StartError> {
     let config = config.with_training_defaults();
     let name = if config.name.is_empty() {
         format!("router-{}", uuid::Uuid::new_v4().simple())
@@ -402,23 +405,18 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     });
     let routing = routing.and_then(|routing| configured(routing, &config));
     let routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
-    for warning in queue::settings::warnings(&config) {
-        warning.report();
-    }
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
-    let tenants = Tenants::load(&config, credentials).map_err(|problem| StartError::file("tenants", problem))?;
-    let routing = RoutingCore::new(routing, shadow_policy);
-    for problem in tenants.tolerated_problems() {
+    let live = Arc::new(Live::new(Arc::new(config)));
+    let files = (live.host.follow == Follow::File).then(|| FileSource::open(&live, credentials));
+    let files = files
+        .transpose()
+        .map_err(|problem| StartError::file("tenants", problem))?;
+    for problem in files.iter().flat_map(FileSource::tolerated_problems) {
         tracing::warn!(problem, "a file of the tenants can't be used; the other files are used");
     }
-    let (is_held, has_own_aliases) = (tenants.hold_check(), config.aliases_file == config.source_file);
-    let front = assemble(config, name, routing, engine_keys, tenants, credentials);
-    if !front.config.aliases_file.is_empty() {
-        let (aliases, path) = (&front.cluster.aliases, front.config.aliases_file.as_ref());
-        aliases.follow(path, credentials, move || has_own_aliases && is_held());
-    }
-    Ok(front)
+    let routing = RoutingCore::new(routing, shadow_policy);
+    Ok((assemble(live, name, routing, engine_keys, credentials), files))
 }
 
 /// FNV-1a hash of the cluster's name. All routers of a cluster use the same seed, so that they map an affinity id to
@@ -478,6 +476,9 @@ impl Running {
     /// Like [`Running::stop`] with another grace period. `/readyz` fails immediately; `/livez` succeeds until the end.
     pub async fn stop_within(mut self, grace: Duration) {
         self.front.admission.start_draining();
+        let operator = &self.front.operator;
+        operator.load_sync.send_notes(findings::notes(operator));
+        let notes_sent = tokio::time::Instant::now() + LAST_NOTES_TIME;
         self.front.waiting_room.stop();
         self.shutdown.drain.cancel();
         let admission = &self.front.admission;
@@ -500,6 +501,9 @@ impl Running {
         self.shutdown.stop.cancel();
         self.shutdown.connections.close();
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.shutdown.connections.wait()).await;
+        if !self.front.config.index.is_empty() {
+            tokio::time::sleep_until(notes_sent).await;
+        }
         self.tasks.shutdown().await;
     }
 

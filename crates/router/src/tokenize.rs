@@ -2,7 +2,7 @@
 
 mod audit;
 pub(crate) mod engine_check;
-mod find;
+pub(crate) mod find;
 pub(crate) mod from_engine;
 mod input;
 mod kinds;

@@ -19,6 +19,7 @@ pub use config::{LogFormat, TelemetryConfig};
 pub use credential_metrics::credential_metrics;
 pub use init::{ACCESS_LOG, Guard, InitError, check, init};
 pub use log_queue::{flush_log, write_stderr};
+pub use metrics::RELEASE;
 pub use metrics::SharedRegistry;
 pub use opentelemetry::KeyValue;
 pub use ops::{OpsGuard, OpsServer, OpsState, WITHOUT_ENGINES, serve_ops};

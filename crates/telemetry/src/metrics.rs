@@ -4,7 +4,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 pub use prometheus_client;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+
+/// The release of this program.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Upper bounds of latency buckets in seconds, from 100 µs to two minutes.
 pub const LATENCY_SECONDS: [f64; 18] = [
@@ -16,10 +21,19 @@ pub const LATENCY_SECONDS: [f64; 18] = [
 pub struct SharedRegistry(Arc<Mutex<Registry>>);
 
 impl SharedRegistry {
-    /// Creates a registry with the metric of the log.
+    /// Creates a registry with the metrics that every process has.
     #[must_use]
     pub fn new() -> Self {
         let registry = Self::default();
+        let build = Family::<[(&str, &str); 1], Gauge>::default();
+        build.get_or_create(&[("version", RELEASE)]).set(1);
+        registry.with(|registry| {
+            registry.register(
+                "cairn_build_info",
+                "Always 1. The label is the process's release",
+                build,
+            )
+        });
         registry.with(crate::log_queue::register_metric);
         registry.with(|registry| crate::exporter::losses::LOSSES.register(registry));
         registry

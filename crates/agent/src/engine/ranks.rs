@@ -181,6 +181,7 @@ impl Ranks {
             lockstep: facts.lockstep(&self.config, advertised, number),
             stages: self.config.stages.unwrap_or(facts.settings.stages).max(1),
             followers: self.engine_context.followers.lock().to_vec(),
+            pod: self.engine_context.pod,
             ..Description::new(facts.engine_type)
         };
         SourceSpec {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_blocks::BlockKey;
 use cairn_index::{FeatureLevel, Query};
-use cairn_proto::{limits, v1};
+use cairn_proto::{author_of, limits, v1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -14,6 +14,7 @@ use v1::feed_frame::Frame;
 use super::{Replies, Service, unknown_pool};
 use crate::feature_levels::{Subscribed, Subscribers};
 use crate::feed_log::Next;
+use crate::history::change;
 use crate::load_sync::collect;
 use crate::metrics::Metrics;
 use crate::node::Node;
@@ -39,6 +40,12 @@ impl v1::feed_server::Feed for Service {
         Ok(Response::new(v1::MembersReply {
             members: self.members_status().await,
         }))
+    }
+
+    async fn retired(&self, request: Request<v1::RetiredRequest>) -> Result<Response<v1::RetiredReply>, Status> {
+        let change = change(&author_of(&request), "retire", &request.get_ref().model);
+        self.node.record(change).await;
+        Ok(Response::new(v1::RetiredReply {}))
     }
 
     async fn follow(&self, request: Request<v1::FollowRequest>) -> Result<Response<Self::FollowStream>, Status> {

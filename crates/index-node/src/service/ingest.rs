@@ -151,13 +151,7 @@ impl Service {
         if !spec.worker.is_store() || level >= FeatureLevel::STORES {
             return None;
         }
-        let remedy = match &self.node.supported_level().await.held_back_by[..] {
-            [] => format!(
-                "it will be switched on within {} s or soon after; retry then",
-                self.node.config.feature_level_delay_s
-            ),
-            names => format!("upgrade {}, and retry", names.join(", ")),
-        };
+        let remedy = self.node.why_level_lacks().await;
         let (needed, level) = (FeatureLevel::STORES.0, level.0);
         Some(format!(
             "stores need feature level {needed}, and the cluster has {level}: {remedy}"

@@ -9,6 +9,7 @@ use tonic::{Response, Status};
 
 use super::Service;
 use crate::config::{bare_address, check_address, is_on_this_host, is_unspecified};
+use crate::history::change;
 
 /// A joining node that receives nothing for this long has failed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -75,6 +76,13 @@ impl Service {
             address,
             store: probe.store,
         })
+    }
+
+    /// Lists a change of the members. A node that joins or moves by itself names no author, and is no operator.
+    pub(super) async fn record_members(&self, author: &str, detail: &str) {
+        if !author.is_empty() {
+            self.node.record(change(author, "members", detail)).await;
+        }
     }
 
     async fn members_after(&self, result: Result<(), ChangeError>) -> Result<Response<v1::MembersReply>, Status> {

@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 
 use cairn_blocks::{ClusterSeed, Depth};
 
+use super::operations::{change, effect, put_change, put_effect, put_sealed, sealed};
 use super::registry::{put_spec, put_sync_state, spec, sync_state};
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::register::NAME_BYTES_MAX;
@@ -28,6 +29,9 @@ const DRAIN: u8 = 6;
 const POLICY: u8 = 7;
 /// Only written once the cluster has switched on feature level 1.
 const FEATURE_LEVEL: u8 = 8;
+/// These two are only written from feature level 3 on.
+const OPERATE: u8 = 9;
+const STAGE: u8 = 10;
 
 const OP_STORE: u8 = 0;
 const OP_REMOVE: u8 = 1;
@@ -87,6 +91,16 @@ fn put<W: Write>(out: &mut Encoder<'_, W>, command: &Command) -> io::Result<()> 
         Command::SetFeatureLevel { level } => {
             out.byte(FEATURE_LEVEL)?;
             out.varint(level.0)
+        }
+        Command::Operate { change, effect } => {
+            out.byte(OPERATE)?;
+            put_change(out, change)?;
+            put_effect(out, effect)
+        }
+        Command::Stage { offset, part } => {
+            out.byte(STAGE)?;
+            out.varint(*offset)?;
+            put_sealed(out, part)
         }
     }
 }
@@ -155,7 +169,7 @@ pub fn check_supported(bytes: &[u8]) -> Result<(), DecodeError> {
     let mut input = Decoder::new(bytes);
     check_version(&mut input)?;
     match input.byte("a command")? {
-        INIT_CLUSTER..=POLICY => Ok(()),
+        INIT_CLUSTER..=POLICY | OPERATE | STAGE => Ok(()),
         FEATURE_LEVEL => feature_level(&mut input).map(|_| ()),
         tag => Err(unknown_command(tag)),
     }
@@ -249,6 +263,14 @@ fn command<R: Read>(input: &mut Decoder<R>) -> Result<Command, DecodeError> {
         },
         FEATURE_LEVEL => Command::SetFeatureLevel {
             level: feature_level(input)?,
+        },
+        OPERATE => Command::Operate {
+            change: change(input)?,
+            effect: effect(input)?,
+        },
+        STAGE => Command::Stage {
+            offset: input.varint("the offset of a part")?,
+            part: sealed(input)?,
         },
         tag => return Err(unknown_command(tag)),
     })

@@ -6,6 +6,7 @@ use cairn_blocks::{BlockSize, ClusterSeed};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::command::feature_level;
+use super::operations::{operations, put_operations};
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::register::{ADAPTERS_MAX, HOLDERS_PER_SOURCE_MAX, MODELS_MAX, NAME_BYTES_MAX, POOLS_MAX, SOURCES_MAX};
 use crate::{
@@ -41,7 +42,7 @@ impl Write for Hasher {
     }
 }
 
-/// Writes the registry. With `positions`, includes the last applied batch of each source.
+/// Writes the registry. Without `positions`, omits the last applied batch of each source, and abridges large parts.
 pub(super) fn put_registry<W: Write>(out: &mut Encoder<'_, W>, state: &IndexState, positions: bool) -> io::Result<()> {
     let registry = &state.registry;
     match registry.seed {
@@ -101,6 +102,9 @@ pub(super) fn put_registry<W: Write>(out: &mut Encoder<'_, W>, state: &IndexStat
     if registry.feature_level > FeatureLevel::FIRST {
         out.varint(registry.feature_level.0)?;
     }
+    if registry.feature_level >= FeatureLevel::OPERATIONS {
+        put_operations(out, registry, positions)?;
+    }
     Ok(())
 }
 
@@ -148,6 +152,9 @@ pub(super) fn registry<R: Read>(input: &mut Decoder<R>, has_level: bool) -> Resu
     }
     if has_level {
         registry.feature_level = feature_level(input)?;
+    }
+    if registry.feature_level >= FeatureLevel::OPERATIONS {
+        operations(input, &mut registry)?;
     }
     check_links(&registry)?;
     Ok((registry, next_source, next_worker))

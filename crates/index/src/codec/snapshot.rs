@@ -8,9 +8,9 @@ use super::registry::{put_registry, registry};
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::{FeatureLevel, IndexState, LogIndex, Residency};
 
-/// Latest version of the snapshot format. Version 2 adds the feature level, version 3 stores. The cluster's feature
+/// Latest version of the snapshot format. Version 2 adds the feature level, version 3 stores, version 4 operators' changes. The cluster's feature
 /// level determines which version is written, so that all members can read the snapshot.
-pub const SNAPSHOT_VERSION: u32 = 3;
+pub const SNAPSHOT_VERSION: u32 = 4;
 const FIRST_VERSION: u32 = 1;
 /// The first bytes of every snapshot.
 const MAGIC: &[u8; 8] = b"CAIRNIDX";
@@ -26,6 +26,7 @@ pub fn encode_snapshot<W: Write>(state: &IndexState, to: &mut W) -> io::Result<(
     out.varint(match state.registry.feature_level {
         FeatureLevel::FIRST => FIRST_VERSION,
         level if level < FeatureLevel::STORES => 2,
+        FeatureLevel::STORES => 3,
         _ => SNAPSHOT_VERSION,
     })?;
     out.varint(state.applied.0)?;

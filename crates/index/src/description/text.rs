@@ -35,6 +35,7 @@ const FOLLOWERS: &str = "followers";
 const PEER: &str = "peer";
 const PEER_TIER: &str = "peer_tier";
 const PEER_CHUNK: &str = "peer_chunk";
+const POD: &str = "pod";
 const LEAVING: &str = "leaving";
 const LISTS_ENDS: &str = "lists_ends";
 
@@ -212,6 +213,7 @@ fn write_setup(of: &Description, head_bytes: usize) -> String {
     out.value(REVISION, of.revision.as_ref());
     out.value(TRANSFER_DOMAIN, of.transfer_domain.as_ref());
     out.value(SALT, of.salt.map(|salt| format!("{salt:016x}")));
+    out.value(POD, of.pod.map(|pod| format!("{pod:016x}")));
     out.flag(UNCACHED, of.caching.is_off);
     out.value(STORE, of.caching.store.map(|store| format!("{store:016x}")));
     out.flag(MAY_STORE, of.caching.may_have_store);
@@ -317,6 +319,7 @@ fn read(kind: &str, bootstrap: &str) -> Description {
         },
         stages: all.parsed(STAGES).unwrap_or(1),
         followers: followers.filter_map(|address| address.parse().ok()).collect(),
+        pod: all.hexadecimal(POD),
         is_leaving: of_kind.has(LEAVING),
     }
 }

@@ -149,7 +149,16 @@ mod tests {
             ..Security::default()
         };
         let credentials = security.load().unwrap();
-        let services = ["Ingest", "Soft", "Feed", "Admin", "Raft", "Discovery", "AddedLater"];
+        let services = [
+            "Ingest",
+            "Soft",
+            "Feed",
+            "Admin",
+            "Raft",
+            "Discovery",
+            "Configure",
+            "AddedLater",
+        ];
         for (token, allowed) in [
             ("cluster", &services[..]),
             ("agent", &["Ingest", "Soft", "Discovery"]),

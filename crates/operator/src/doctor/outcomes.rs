@@ -23,6 +23,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             worker: text("worker"),
             problem: text("problem"),
             change: text("change"),
+            router: text("router"),
         }
     });
     let mut seen = HashSet::new();
@@ -35,7 +36,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let is_empty = fleet.index.iter().all(|index| index.workers.is_empty())
         && fleet.routers.iter().all(|router| !has_workers(&router.status));
     let was_read = fleet.index.is_some() || !fleet.routers.is_empty();
-    if was_read && is_empty && !seen.iter().any(|[_, _, check, _]| check == Check::NoEngine.name()) {
+    if was_read && is_empty && !seen.iter().any(|[_, _, check, ..]| check == Check::NoEngine.name()) {
         let change = "start an engine, and check that its agent runs and can reach the index";
         findings.add(
             Severity::Error,

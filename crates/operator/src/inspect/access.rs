@@ -28,7 +28,7 @@ pub struct AccessArgs {
     config: Option<PathBuf>,
     /// File with the cluster token.
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_CLUSTER_TOKEN_FILE")]
-    cluster_token_file: Option<PathBuf>,
+    pub(super) cluster_token_file: Option<PathBuf>,
     /// File with the operators' token. Index nodes, agents and routers without such a token accept the cluster token instead.
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_OPERATOR_TOKEN_FILE")]
     operator_token_file: Option<PathBuf>,

@@ -66,6 +66,7 @@ async fn drain(args: DrainArgs) -> anyhow::Result<()> {
         rank: rank.unwrap_or_default(),
         all_ranks: rank.is_none(),
         undo: args.undo,
+        more_engines: Vec::new(),
     };
     let call = args.access.call(|mut admin| {
         let request = request.clone();

@@ -157,13 +157,14 @@ fn to_json(status: &StatusReply) -> Value {
 
 fn finding_json(found: &Finding) -> Value {
     json!({"check": found.check, "severity": found.severity, "pool": found.pool, "worker": found.worker,
-        "problem": found.problem, "change": found.change})
+        "problem": found.problem, "change": found.change, "router": found.router})
 }
 
 /// The subject of a router's finding.
 pub fn place_of(found: &Finding) -> String {
     match (&*found.worker, &*found.pool) {
-        ("", "") => "routers".to_owned(),
+        ("", "") if found.router.is_empty() => "routers".to_owned(),
+        ("", "") => format!("router {}", found.router),
         ("", pool) => format!("pool {pool}"),
         (worker, _) => worker.to_owned(),
     }

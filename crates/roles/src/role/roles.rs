@@ -38,7 +38,7 @@ impl Role for IndexRole {
         config.tolerate();
     }
 
-    fn remove_followed(saved: &mut toml::Table, _at_start: &toml::Table) {
+    fn remove_followed(saved: &mut toml::Table) {
         // The log has the members of a running cluster.
         saved.remove("initial_members");
     }
@@ -101,7 +101,7 @@ impl Role for AgentRole {
         config.tolerate();
     }
 
-    fn remove_followed(saved: &mut toml::Table, _at_start: &toml::Table) {
+    fn remove_followed(saved: &mut toml::Table) {
         // Agents and routers learn the index's members.
         saved.remove("index");
     }
@@ -162,30 +162,17 @@ impl Role for RouterRole {
 
     fn tolerate(config: &mut Self::Config) {
         lenient::index_paths(&mut config.index);
-        config.tolerate();
+        config.warn_of_engines();
     }
 
     fn source_file(config: &Self::Config) -> Option<&Path> {
         (!config.source_file.is_empty()).then(|| config.source_file.as_ref())
     }
 
-    fn remove_followed(saved: &mut toml::Table, at_start: &toml::Table) {
-        saved.remove("index");
-        saved.remove("tenant");
-        saved.remove("tenants_file");
-        let Some(toml::Value::Array(mut pools)) = saved.remove("pool") else {
-            return;
-        };
-        let started = at_start.get("pool").and_then(toml::Value::as_array);
-        let is_new = |name: Option<&toml::Value>| started.into_iter().flatten().all(|old| old.get("name") != name);
-        pools.retain_mut(|pool| {
-            let Some(pool) = pool.as_table_mut() else { return true };
-            let has_aliases = pool.remove("aliases").is_some();
-            // An alias can move to a new section.
-            !(has_aliases && pool.len() == 1 && is_new(pool.get("name")))
-        });
-        if !pools.is_empty() {
-            saved.insert("pool".into(), pools.into());
+    fn remove_followed(saved: &mut toml::Table) {
+        // The router itself reports a pool's pass-through, which needs a restart.
+        for key in ["index", "tenant", "tenants_file", "pool", "queue"] {
+            saved.remove(key);
         }
     }
 

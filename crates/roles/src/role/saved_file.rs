@@ -62,7 +62,7 @@ impl SavedFile {
         };
         let fixed = |table: &Table| {
             let mut table = table.clone();
-            R::remove_followed(&mut table, at_start);
+            R::remove_followed(&mut table);
             table
         };
         let mut keys = differences(&fixed(at_start), &fixed(&saved));
@@ -104,7 +104,7 @@ fn read(path: &Path) -> Option<String> {
     path.is_file().then(|| config_file::text(path).ok())?
 }
 
-/// The keys whose values differ, such as `queue.enabled`.
+/// The keys whose values differ, such as `picker.listen`.
 fn differences(one: &Table, other: &Table) -> Vec<String> {
     let absent = Table::new();
     let mut found = Vec::new();
@@ -141,10 +141,8 @@ mod tests {
         for (saved, keys) in [
             (at_start.replace("true", "false"), "access_log"),
             (at_start.replace("access_log = true", ""), "access_log"),
-            (format!("{at_start}[queue]\nenabled = false"), "queue.enabled"),
-            (format!("{at_start}target_ttft_ms = 1"), "pool"),
-            (format!("{at_start}[[pool]]\nname = 'cold'"), "pool"),
-            (String::new(), "access_log, pool"),
+            (format!("{at_start}[picker]\nmax_streams = 1"), "picker.max_streams"),
+            (String::new(), "access_log"),
         ] {
             assert_eq!(problem::<RouterRole>(at_start, &saved).unwrap(), keys, "{saved}");
         }
@@ -166,6 +164,7 @@ mod tests {
         for saved in [
             format!("# a comment\n{at_start}[queue]"),
             format!("index = ['a:1']\ntenants_file = 't'\n{pool}"),
+            format!("{at_start}target_ttft_ms = 1\n[queue]\nenabled = false"),
             format!("{pool}[[pool]]\nname = 'new'\naliases = ['a']"),
             format!("{at_start}[[tenant]]\nname = 't'\napi_key_file = 'k'"),
         ] {

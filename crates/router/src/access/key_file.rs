@@ -14,3 +14,12 @@ const KEY_BYTES_MAX: u64 = 64 << 10;
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     read_small_text_file(path, KEY_BYTES_MAX)
 }
+
+/// Reads a tenant's `secret_file`. The whole content is the secret, which may be binary. Nobody sends the secret, and another
+/// one would cost the cache.
+pub(crate) fn secret_in(content: &[u8]) -> Result<Vec<u8>, String> {
+    match content.trim_ascii() {
+        [] => Err("is empty; write the secret into it".into()),
+        secret => Ok(secret.to_vec()),
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, Follow};
 
 impl Config {
     /// Whether the router has something that not every client may use. A proxy on the router's host may publish such a
@@ -42,14 +42,19 @@ impl Config {
         })
     }
 
-    /// Rejects a router that other hosts could use without any credential, unless it is meant to be open.
-    pub(crate) fn validate_exposure(&self) -> Result<(), ConfigError> {
+    /// Whether other hosts could use the router without any credential, although it isn't meant to be open.
+    pub(crate) fn is_exposed(&self) -> bool {
         let has_credential = self.has_tenants()
             || self.has_engine_key()
             || self.has_key_check_for_all_pools()
             || self.security.tls_client_ca_file.is_some()
             || self.training.enabled;
-        if has_credential || self.open || self.is_local() {
+        !has_credential && !self.open && !self.is_local()
+    }
+
+    /// Rejects an exposed router. One that follows the cluster serves only its tenants instead.
+    pub(crate) fn validate_exposure(&self) -> Result<(), ConfigError> {
+        if !self.is_exposed() || self.follow == Follow::Cluster {
             return Ok(());
         }
 

@@ -1,5 +1,9 @@
 //! The settings of single pools.
 
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
 use cairn_routing::{PolicyConfig, TargetShare, Targets};
 use cairn_tokens::ContentFormatOption;
 use schemars::JsonSchema;
@@ -9,6 +13,9 @@ use super::queue::TargetsConfig;
 
 /// Stands in place of a policy for a pool whose requests go to another router.
 pub const PASS_THROUGH: &str = "pass-through";
+
+/// Largest accepted chat template; the longest in use have tens of KiB.
+const TEMPLATE_BYTES_MAX: u64 = 4 << 20;
 
 /// The policy that routes where `name` is set. A pool that passes through still routes the requests of gateways, and
 /// the requests that the other router can't take.
@@ -23,7 +30,7 @@ pub struct PoolConfig {
     /// The pool's name, or any name that its engines serve.
     #[schemars(example = "my-model")]
     pub name: String,
-    /// Further names of the model for clients. Changes need no restart.
+    /// Further names of the model for clients.
     pub aliases: Vec<String>,
     /// Adapters whose requests wait while the pool has no engine.
     pub adapters: Vec<String>,
@@ -45,6 +52,9 @@ pub struct PoolConfig {
     pub target_share: Option<TargetShare>,
     /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
     pub chat_template: String,
+    /// The content of that file, once it is read.
+    #[serde(skip)]
+    pub template_text: Option<Arc<str>>,
     /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
     /// `string` or `openai`.
     #[schemars(with = "String")]
@@ -92,7 +102,32 @@ impl TryFrom<String> for IgnoredSalt {
     }
 }
 
+/// Reads a template like the engines do: Python converts all line ends of a text file to `\n`.
+pub(crate) fn read_template(path: &Path) -> Result<String, String> {
+    let unreadable = |error: std::io::Error| format!("can't be read: {error}");
+    let file = std::fs::File::open(path).map_err(unreadable)?;
+    let mut text = String::new();
+    let read = file.take(TEMPLATE_BYTES_MAX + 1).read_to_string(&mut text);
+    if read.map_err(unreadable)? as u64 > TEMPLATE_BYTES_MAX {
+        return Err(format!(
+            "has more than {TEMPLATE_BYTES_MAX} bytes; check that it is a chat template"
+        ));
+    }
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
 impl PoolConfig {
+    /// Whether both sections give prompts the same token ids.
+    pub(crate) fn tokenizes_like(&self, other: &Self) -> bool {
+        self.tokenizer == other.tokenizer
+            && self.template_text == other.template_text
+            && (self.template_text.is_some() || self.chat_template == other.chat_template)
+            && self.chat_template_content_format == other.chat_template_content_format
+            && self.trust_request_chat_template == other.trust_request_chat_template
+            && self.default_chat_template_kwargs == other.default_chat_template_kwargs
+            && self.exclude_tools_when_tool_choice_none == other.exclude_tools_when_tool_choice_none
+    }
+
     /// The pool's SLOs, and the `general` SLOs where the pool has none.
     pub(crate) fn targets(&self, general: Targets) -> Targets {
         let own = TargetsConfig {
@@ -128,7 +163,7 @@ impl PoolConfig {
         macro_rules! fill {
             ($($key:ident),*) => {{
                 // The pattern fails to compile if a new key is missing from the list.
-                let Self { name: _, aliases: _, adapters: _, $($key),* } = other;
+                let Self { name: _, aliases: _, adapters: _, template_text: _, $($key),* } = other;
                 [$(fill(&mut self.$key, $key).map(|is_used| (stringify!($key), is_used))),*]
             }};
         }
@@ -147,6 +182,9 @@ impl PoolConfig {
             ignored_salt,
             options
         );
+        if self.chat_template == other.chat_template && self.template_text.is_none() {
+            self.template_text.clone_from(&other.template_text);
+        }
         keys.into_iter().flatten()
     }
 

@@ -111,6 +111,7 @@ impl Config {
         if let Some((field, problem)) = self.picker.problem(self.security.tls_cert_file.is_some()) {
             return wrong(field, problem);
         }
+        self.validate_follow()?;
         self.validate_training()?;
         self.validate_pass_through()?;
         self.validate_tenant_paths()?;

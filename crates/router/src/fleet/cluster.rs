@@ -12,7 +12,6 @@ use crate::access::engine_keys::EngineKeys;
 use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::adapter_versions::Kept;
-use crate::fleet::aliases::Aliases;
 use crate::fleet::engines::{Engine, Health};
 use crate::fleet::health_checks::{self, CheckTimes};
 use crate::fleet::known_engines::Engines;
@@ -24,6 +23,7 @@ use crate::fleet::peer_links::PeerLinks;
 use crate::fleet::routers::Routers;
 use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
+use crate::live::Live;
 use crate::model_files::experts::Experts;
 use crate::runtime::fresh::Fresh;
 use crate::upstream::Upstream;
@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     fleet: ArcSwap<Fleet>,
     store_check: StoreCheck,
     pub memory: Memory,
-    pub aliases: Aliases,
+    pub live: Arc<Live>,
     pub listed: List,
     pub experts: Experts,
     pub routers: Routers,
@@ -59,7 +59,8 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// An empty view and fleet.
-    pub(crate) fn new(config: &Config, keys: EngineKeys) -> Self {
+    pub(crate) fn new(live: Arc<Live>, keys: EngineKeys) -> Self {
+        let config = &live.host;
         let changed = Arc::new(Notify::new());
         Self {
             view: Arc::new(View::new(!config.index.is_empty(), Arc::clone(&changed))),
@@ -67,7 +68,6 @@ impl Cluster {
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),
             memory: Memory::default(),
-            aliases: Aliases::new(config, Arc::clone(&changed)),
             listed: List::of(config),
             experts: Experts::default(),
             routers: Routers::default(),
@@ -77,6 +77,7 @@ impl Cluster {
             reading: Fresh::default(),
             has_started: std::sync::OnceLock::new(),
             changed,
+            live,
         }
     }
 
@@ -110,7 +111,9 @@ impl Cluster {
         if is_closed && knows_all_models() && self.memory.forget_inherited() {
             fleet.remember(&self.memory);
         }
-        fleet.configure(&config.pool, &self.aliases.current());
+        let sections = self.live.sections();
+        fleet.general_targets = sections.queue.targets();
+        fleet.configure(&sections.pools, &sections.aliases);
         fleet.share_unchanged_pools(&self.fleet());
         let urls: HashSet<&str> = fleet.workers().map(|(_, worker)| &*worker.engine.url).collect();
         self.engines.retain(|url| urls.contains(url));

@@ -21,13 +21,21 @@ use crate::upstream::Upstream;
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads the loads for as long as the router runs.
-pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
+/// Reads the loads whenever they are needed, for as long as the router runs.
+pub(crate) async fn run(
+    cluster: Arc<Cluster>,
+    routing: Arc<RoutingCore>,
+    upstream: Upstream,
+    are_needed: impl Fn() -> bool,
+) {
     let (mut tasks, mut reading) = (JoinSet::new(), HashSet::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         while let Some(Ok(engine)) = tasks.try_join_next() {
             reading.remove(&engine);
+        }
+        if !are_needed() {
+            continue;
         }
         let fleet = cluster.fleet();
         for ranks in fleet

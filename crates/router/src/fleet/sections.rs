@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use cairn_routing::Targets;
 
-use crate::config::{Config, PoolConfig};
-use crate::fleet::aliases::AliasMap;
+use crate::config::PoolConfig;
 use crate::fleet::memory::Memory;
 use crate::fleet::{Fleet, Section};
+use crate::live::AliasMap;
 
 impl Fleet {
     /// A pool's SLOs.
-    pub(crate) fn targets_of(&self, config: &Config, pool: &str) -> Targets {
-        let general = config.queue.targets();
+    pub(crate) fn targets_of(&self, pool: &str) -> Targets {
+        let general = self.general_targets;
         self.settings.get(pool).map_or(general, |own| own.targets(general))
     }
 
@@ -48,7 +48,7 @@ impl Fleet {
 
     /// Applies the `[[pool]]` sections and the aliases. Call after [`Fleet::remember`].
     pub(super) fn configure(&mut self, configured: &[PoolConfig], aliases: &AliasMap) {
-        // An alias may have moved to a section that was added after the router's start.
+        // An `aliases_file` may have further sections.
         let is_new = |name: &&String| configured.iter().all(|section| section.name != **name);
         let added = BTreeSet::from_iter(aliases.values().filter(is_new));
         let added = Vec::from_iter(added.into_iter().map(|name| PoolConfig {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cairn_index::{FeatureLevel, IndexState, LogIndex, Registry, codec};
+use cairn_index::{Command, FeatureLevel, IndexState, LogIndex, Registry, codec};
 use cairn_net::security::{AuthChannel, Credentials};
 use cairn_net::{IndexMembers, cause_of};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
@@ -63,6 +63,7 @@ pub(crate) struct View {
     /// A [`ViewState`].
     state: AtomicU8,
     registry_changed: Arc<Notify>,
+    configuration_changed: Notify,
 }
 
 /// Receives the part of the feed that isn't replicated.
@@ -88,6 +89,7 @@ impl View {
             grace_began: parking_lot::Mutex::new(None),
             state: AtomicU8::new(0),
             registry_changed,
+            configuration_changed: Notify::new(),
         }
     }
 
@@ -137,6 +139,11 @@ impl View {
         self.index.read().registry().clone()
     }
 
+    /// Waits until the view may have another configuration, or another state. Only one task may wait.
+    pub(crate) async fn configuration_changed(&self) {
+        self.configuration_changed.notified().await;
+    }
+
     fn record_frame(&self, frame: &v1::FeedFrame) {
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_frame_ms.store(now, Ordering::Release);
@@ -154,6 +161,7 @@ impl View {
         }
         if self.state.swap(code, Ordering::AcqRel) != code {
             sink.on_view_state(state);
+            self.configuration_changed.notify_one();
         }
     }
 
@@ -185,6 +193,9 @@ impl View {
                 self.applied.store(entry.index, Ordering::Release);
                 if index.registry().version != before {
                     self.registry_changed.notify_one();
+                }
+                if matches!(command, Command::Operate { .. }) {
+                    self.configuration_changed.notify_one();
                 }
             }
         }
@@ -232,6 +243,7 @@ impl View {
         drop(index);
         // Freed after the lock is released, because freeing a large index takes long.
         drop(old);
+        self.configuration_changed.notify_one();
         self.registry_changed.notify_one();
     }
 }
@@ -454,7 +466,6 @@ impl FeedSubscriber {
 #[cfg(test)]
 mod tests {
     use cairn_blocks::ClusterSeed;
-    use cairn_index::Command;
 
     use super::*;
 

@@ -15,6 +15,7 @@ use crate::access::operator_auth::is_from_foreign_page;
 use crate::api::Endpoint;
 use crate::api::routes::{CHECKS, Resolved, Route, resolve};
 use crate::body::{form, may_be_object};
+use crate::config::QueueConfig;
 use crate::error::ApiError;
 use crate::fleet::other_routers::duties::Duty;
 use crate::front::Front;
@@ -168,6 +169,7 @@ async fn dispatch(
         headers: parts.headers,
         is_http10: parts.version == http::Version::HTTP_10,
         gateway: None,
+        queue: front.cluster.live.queue(),
         clearance: Default::default(),
         party: Default::default(),
     };
@@ -179,8 +181,8 @@ async fn dispatch(
     let request_id = exchange.request_id.clone();
     let begun = match served {
         Ok(Forwarded::Response(response)) => return response,
-        Ok(Forwarded::MayTakeLong(entered)) => {
-            long_wait::begin(&front.proxy, entered, (received, endpoint), exchange, span).await
+        Ok(Forwarded::MayTakeLong(entered, queue)) => {
+            long_wait::begin(&front.proxy, (entered, &queue), (received, endpoint), exchange, span).await
         }
         Err(error) => {
             front.proxy.tracker.reject(&mut exchange, endpoint, &error);
@@ -248,7 +250,7 @@ pub(crate) fn forwarded_to(front: &Front, route: Route, path: &str) -> Option<Op
 enum Forwarded {
     Response(Response<ResponseBody>),
     /// The client may need a keep-alive before an engine responds.
-    MayTakeLong(Box<Entered>),
+    MayTakeLong(Box<Entered>, Arc<QueueConfig>),
 }
 
 /// Admits, reads and prepares a request, and calls the proxy. `target` is the client's original path and query.
@@ -261,6 +263,7 @@ async fn forward(
 ) -> Result<Forwarded, ApiError> {
     let front = &*client.front;
     let preparer = &front.proxy.preparer;
+    preparer.tenants.check_known()?;
     // Only the body can tell whether the other router decides about this client.
     let may_be_approved = !front.cluster.other_routers.is_empty() && preparer.other_router_checks_keys();
     if !may_be_approved {
@@ -305,10 +308,11 @@ async fn forward(
         preparer.check_engine_key(&head.headers)?;
     }
     let room = &front.waiting_room;
+    let queue = Arc::clone(&head.queue);
     // Each stage is boxed, so that a request has only the memory of its present stage.
     let entered = memory.during(Box::pin(room.enter(head, held, exchange))).await?;
-    if upload.is_none() && long_wait::needs_keep_alive(&entered, &front.config) {
-        return Ok(Forwarded::MayTakeLong(Box::new(entered)));
+    if upload.is_none() && long_wait::needs_keep_alive(&entered, &queue) {
+        return Ok(Forwarded::MayTakeLong(Box::new(entered), queue));
     }
     let (mut request, chosen) = match entered {
         Entered::Chosen(request, chosen) => (request, chosen),

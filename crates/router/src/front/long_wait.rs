@@ -20,7 +20,7 @@ use hyper::body::Body;
 use tracing::Instrument;
 
 use crate::api::{Endpoint, StreamFormat};
-use crate::config::Config;
+use crate::config::QueueConfig;
 use crate::error::ApiError;
 use crate::output::error_event::error_event;
 use crate::pipeline::queue::claim::timeout_of;
@@ -74,26 +74,26 @@ pub(crate) enum Begun {
 }
 
 /// Whether a request's connection could be ended for its silence. Other requests keep the status of their errors.
-pub(crate) fn needs_keep_alive(entered: &Entered, config: &Config) -> bool {
-    let silence = Duration::from_millis(config.queue.max_silent_wait_ms);
+pub(crate) fn needs_keep_alive(entered: &Entered, queue: &QueueConfig) -> bool {
+    let silence = Duration::from_millis(queue.max_silent_wait_ms);
     let timeout = match entered {
         Entered::Chosen(request, _) if request.parsed.streamed => timeout_of(&request.head.headers),
         Entered::Waiting(waiting) if waiting.is_streamed => waiting.timeout,
         Entered::Waiting(waiting) => return waiting.longest_hold() > silence,
         Entered::Chosen(..) => return false,
     };
-    config.queue.keep_alive_after().is_some() && timeout.is_none_or(|timeout| timeout > silence)
+    queue.keep_alive_after().is_some() && timeout.is_none_or(|timeout| timeout > silence)
 }
 
 /// Serves a request that was `received` at the endpoint `at`, until its response has to begin.
 pub(crate) async fn begin(
     proxy: &Arc<Proxy>,
-    entered: Box<Entered>,
+    (entered, queue): (Box<Entered>, &QueueConfig),
     (received, at): (Instant, Option<Endpoint>),
     exchange: Exchange,
     span: tracing::Span,
 ) -> Begun {
-    let after = proxy.tracker.config.queue.keep_alive_after();
+    let after = queue.keep_alive_after();
     let after = after.expect("only requests with a keep-alive come here");
     let pace = Pace {
         timers: proxy.tracker.timers.clone(),
@@ -107,7 +107,7 @@ pub(crate) async fn begin(
     };
     let mut serving: Serving = Box::pin(serve(proxy.clone(), entered, at, exchange).instrument(span));
     let served = if let Some(seat) = seat {
-        unless_held(&mut serving, proxy, seat).await
+        unless_held(&mut serving, proxy, queue, seat).await
     } else {
         let rest = after.saturating_sub(received.elapsed());
         within(&mut serving, &pace.timers, rest.max(STATUS_WAIT_MIN.min(after / 2))).await
@@ -158,8 +158,8 @@ async fn within(serving: &mut Serving, timers: &CoarseTimers, time: Duration) ->
 }
 
 /// `None` if the working set holds the request after the longest silent wait.
-async fn unless_held(serving: &mut Serving, proxy: &Proxy, seat: SeatId) -> Option<Served> {
-    let mut time = Duration::from_millis(proxy.tracker.config.queue.max_silent_wait_ms);
+async fn unless_held(serving: &mut Serving, proxy: &Proxy, queue: &QueueConfig, seat: SeatId) -> Option<Served> {
+    let mut time = Duration::from_millis(queue.max_silent_wait_ms);
     loop {
         if let Some(served) = within(serving, &proxy.tracker.timers, time).await {
             return Some(served);

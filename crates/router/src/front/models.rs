@@ -40,7 +40,7 @@ fn describe(
     headers: &HeaderMap,
     approvers: Option<&[u64]>,
 ) -> Result<Value, ApiError> {
-    let config = &preparer.config;
+    let sections = preparer.cluster.live.sections();
     let fleet = preparer.cluster.fleet();
     let visible = preparer.tenants.visible_models(headers)?;
 
@@ -67,10 +67,10 @@ fn describe(
     };
 
     let mut names = fleet.names();
-    if config.queue.wait_for_engine_ms > 0 {
+    if sections.queue.wait_for_engine_ms > 0 {
         // A model that is scaled to zero starts only if clients can still select it.
-        let configured = config
-            .pool
+        let configured = sections
+            .pools
             .iter()
             .flat_map(|pool| pool.adapters.iter().chain([&pool.name]));
         names.extend(configured.chain(fleet.aliases.keys()).map(String::as_str));

@@ -24,7 +24,7 @@ const ERROR_CODES: &str = "\
     aborted adapter_conflict adapter_invalid adapter_loading address_not_allowed body_cut body_timeout body_too_large client_timeout \
     compressed_body context_length_exceeded deadline draining engine_aborted engine_failed engines_busy engines_unreachable \
     foreign_origin gateway_mode head_too_large invalid_affinity invalid_api_key invalid_head invalid_json invalid_utf8 invalid_value \
-    key_unchecked method_not_allowed model_in_use model_missing model_not_allowed model_not_found name_not_allowed no_endpoint \
+    key_unchecked method_not_allowed model_in_use model_missing model_not_allowed model_not_found name_not_allowed no_configuration no_endpoint \
     no_engine not_a_caller not_an_engine operators_only pass_through_failed pool_missing quarantined queue_full response_not_found \
     salt_ignored share_exceeded starting tls_required too_many_names too_many_recordings too_many_requests_in_flight \
     too_many_workers trial_running unknown_class unknown_engine unknown_parameter unknown_path unknown_policy unknown_pool \

@@ -8,7 +8,7 @@ use cairn_proto::v1::Finding;
 const FILES_MAX: usize = 10;
 
 /// One finding for each file that the router refuses.
-pub(super) fn findings(router: &str, credentials: &Credentials) -> impl Iterator<Item = Finding> {
+pub(super) fn findings(credentials: &Credentials) -> impl Iterator<Item = Finding> {
     let refused = credentials.refused();
     let change = match refused.len() {
         ..=FILES_MAX => "correct the file before the router's next start".to_owned(),
@@ -17,7 +17,7 @@ pub(super) fn findings(router: &str, credentials: &Credentials) -> impl Iterator
     refused.into_iter().take(FILES_MAX).map(move |problem| Finding {
         check: Check::Credentials.name().into(),
         severity: Severity::Error.name().into(),
-        problem: format!("{router} refuses a file: {problem}"),
+        problem: format!("the router refuses a file: {problem}"),
         change: change.clone(),
         ..Finding::default()
     })

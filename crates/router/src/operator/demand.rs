@@ -6,7 +6,7 @@ use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
 
-use crate::config::Config;
+use crate::config::QueueConfig;
 use crate::fleet::pool::Pool;
 use crate::metrics::PoolLabel;
 use crate::metrics::queue::{PoolReason, PoolRole, PoolTime};
@@ -36,7 +36,7 @@ pub(crate) fn engines(demand: &Demand) -> (usize, usize) {
 }
 
 /// For each target that more engines wouldn't meet, the problem in words.
-pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &Pool) -> Vec<String> {
+pub(crate) fn targets_out_of_reach(demand: &Demand, queue: &QueueConfig, pool: &Pool) -> Vec<String> {
     let own = &pool.settings;
     let setting = |key: &str, own: Option<u64>, general: u64| {
         format!("{}.{key} = {}", own.map_or("queue", |_| "pool"), own.unwrap_or(general))
@@ -45,15 +45,15 @@ pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &Pool
     let first_token = sizing.least_first_token.map(|least| {
         format!(
             "{} is out of reach: on idle engines, it takes {:.0} ms until {} of the prompts have their first token",
-            setting("target_ttft_ms", own.target_ttft_ms, config.queue.target_ttft_ms),
+            setting("target_ttft_ms", own.target_ttft_ms, queue.target_ttft_ms),
             least.ms(),
-            own.target_share.unwrap_or(config.queue.target_share)
+            own.target_share.unwrap_or(queue.target_share)
         )
     });
     let output_token = sizing.least_output_token.map(|least| {
         format!(
             "{} is out of reach: on an idle engine, a token takes {:.1} ms, and other requests add to that",
-            setting("target_tpot_ms", own.target_tpot_ms, config.queue.target_tpot_ms),
+            setting("target_tpot_ms", own.target_tpot_ms, queue.target_tpot_ms),
             least.ms()
         )
     });
@@ -75,7 +75,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
         "engines_needed": {"compute": compute, "working_set": working_set},
         "engines_needed_by_role": engines_by_role(&demand).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
         "is_sized_for_targets": demand.for_targets.is_some(),
-        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config, pool),
+        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.cluster.live.queue(), pool),
         "working_set_tokens": demand.working_set_tokens,
         "working_set_limit": demand.working_set_limit,
     })

@@ -142,6 +142,10 @@ pub(crate) fn update_gauges(operator: &Operator) {
     metrics.ready.set(i64::from(
         ready(&operator.config, &operator.admission, &operator.cluster).is_ok(),
     ));
+    let version = operator.cluster.live.progress.lock().stamp.number;
+    metrics
+        .configuration_version
+        .set(i64::try_from(version).unwrap_or(i64::MAX));
     let age_ms = operator.cluster.view().age_ms();
     metrics.view_age_ms.set(i64::try_from(age_ms).unwrap_or(i64::MAX));
     let reservations = operator.routing.reservations();
@@ -247,6 +251,7 @@ async fn explain_request(
         headers: parts.headers.clone(),
         is_http10: false,
         gateway: None,
+        queue: operator.cluster.live.queue(),
         clearance: Default::default(),
         party: Default::default(),
     };
@@ -452,6 +457,9 @@ pub(crate) fn status(operator: &Operator) -> Value {
         .collect();
     let mut status = json!({
         "router": &operator.name,
+        "host": &operator.host,
+        "release": cairn_telemetry::RELEASE,
+        "configuration": findings::configuration::to_json(operator),
         "draining": operator.admission.is_draining(),
         "in_flight": operator.admission.in_flight(),
         "reservations": reservations,

@@ -2,6 +2,7 @@
 
 mod adapters;
 mod caches;
+pub(crate) mod configuration;
 mod edits;
 mod features;
 mod groups;
@@ -33,7 +34,7 @@ use cairn_routing::Condition;
 use cairn_routing::thresholds::FAULTS_AMONG;
 use serde_json::{Value, json};
 
-use crate::config::Config;
+use crate::config::{Config, QueueConfig};
 use crate::fleet::Fleet;
 use crate::fleet::pool::{Group, Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
@@ -51,7 +52,7 @@ const QUARANTINED_MAX: usize = 10;
 
 /// Sends the findings and the adapters to the index, for as long as the router runs.
 pub(crate) async fn publish(operator: Arc<Operator>) {
-    let (mut had_notes, mut other_traffic) = (false, other_traffic::OtherTraffic::default());
+    let mut other_traffic = other_traffic::OtherTraffic::default();
     loop {
         {
             let mut responses = operator.recent.responses.lock();
@@ -66,11 +67,7 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
         let (fleet, now) = (operator.cluster.fleet(), Instant::now());
         operator.recent.revisions.lock().sample(&fleet, &operator.routing, now);
         drop(fleet);
-        let notes = notes(&operator);
-        let has_notes = notes != RouterNotes::default();
-        if std::mem::replace(&mut had_notes, has_notes) || has_notes {
-            operator.load_sync.send_notes(notes);
-        }
+        operator.load_sync.send_notes(notes(&operator));
         tokio::time::sleep(INTERVAL).await;
     }
 }
@@ -84,6 +81,7 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
         groups: described_groups(&operator.cluster.fleet()),
         pools: crate::operator::pool_summaries::all(operator),
         url: operator.url.get().cloned().unwrap_or_default(),
+        state: Some(configuration::state(operator)),
     }
 }
 
@@ -112,7 +110,7 @@ fn described_groups(fleet: &Fleet) -> Vec<LockstepGroup> {
 pub(crate) fn to_json(operator: &Operator) -> Value {
     let one = |f: Finding| {
         json!({"check": f.check, "severity": f.severity, "pool": f.pool, "worker": f.worker, "problem": f.problem,
-            "change": f.change})
+            "change": f.change, "router": f.router})
     };
     find(operator).into_iter().take(FINDINGS_MAX).map(one).collect()
 }
@@ -142,14 +140,14 @@ pub(crate) fn count(operator: &Operator) {
 
 fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
+    let queue = operator.cluster.live.queue();
+    configuration::check(operator, &mut findings);
     of_responses(operator, &mut findings);
     of_quarantine(operator, &mut findings);
     limits::check_shares(operator, &mut findings);
-    watched_files::check(&operator.name, &mut findings);
+    watched_files::check(&mut findings);
     features::check(&operator.metrics.features, &mut findings);
-    findings
-        .all
-        .extend(credentials::findings(&operator.name, operator.auth.credentials()));
+    findings.all.extend(credentials::findings(operator.auth.credentials()));
     findings.all.extend_from_slice(&operator.recent.other_traffic.lock());
     if let Some(objectives) = operator.recent.objectives.get() {
         objectives.check(Instant::now(), &mut findings);
@@ -168,12 +166,12 @@ fn find(operator: &Operator) -> Vec<Finding> {
         // Engines that have never named their model are no pool that a request could be for.
         let is_starting = !pool.is_known() && fleet.workers().any(|(other, _)| other.is_known());
         if !is_starting {
-            of_pool(pool, &operator.config, &mut findings);
+            of_pool(pool, &operator.config, &queue, &mut findings);
         }
         adapters::check(pool, &mut findings);
         salts::check(pool, &mut findings);
         peers::check(&operator.cluster, pool, &mut findings);
-        priorities::check(pool, &operator.config.queue, &mut findings);
+        priorities::check(pool, &queue, &mut findings);
         limits::check_headroom(operator, pool, &mut findings);
         revisions::check(pool, &mut findings);
         revisions::check_worse(operator, pool, &mut findings);
@@ -238,6 +236,14 @@ fn find(operator: &Operator) -> Vec<Finding> {
             }
         }
     }
+    let router = operator.place();
+    for finding in findings
+        .all
+        .iter_mut()
+        .filter(|found| found.pool.is_empty() && found.worker.is_empty())
+    {
+        finding.router.clone_from(&router);
+    }
     findings
         .all
         .sort_by_key(|finding| (finding.severity != ERROR.name(), finding.severity != WARNING.name()));
@@ -279,10 +285,10 @@ fn of_quarantine(operator: &Operator, findings: &mut Findings) {
     }
 }
 
-fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
+fn of_pool(pool: &Pool, config: &Config, queue: &QueueConfig, findings: &mut Findings) {
     let can_serve = |worker: &Worker| !worker.draining && !worker.engine.is_down() && !worker.engine.is_asleep();
     if !pool.workers.is_empty() && !pool.workers.iter().any(can_serve) {
-        let is_awaited = |age: Duration| age.as_millis() < config.queue.wait_for_pause_ms.into();
+        let is_awaited = |age: Duration| age.as_millis() < queue.wait_for_pause_ms.into();
         let sleeps = |worker: &Worker| worker.engine.is_asleep() && !worker.engine.is_down();
         if pool.paused_for().is_some_and(is_awaited) || (config.training.enabled && pool.workers.iter().any(sleeps)) {
             findings.add(
@@ -294,9 +300,9 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
         } else {
             let problem = format!(
                 "all its engines are down, asleep or draining, so {}",
-                names::fate(config)
+                names::fate(config, queue)
             );
-            let is_scaled_to_zero = config.queue.wait_for_engine_ms > 0 && pool.workers.iter().all(sleeps);
+            let is_scaled_to_zero = queue.wait_for_engine_ms > 0 && pool.workers.iter().all(sleeps);
             let severity = if is_scaled_to_zero { NOTE } else { ERROR };
             findings.add(
                 severity,

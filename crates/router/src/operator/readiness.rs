@@ -17,6 +17,7 @@ pub(crate) fn ready(config: &Config, admission: &Admission, cluster: &Cluster) -
     if admission.is_draining() {
         return Err("draining".into());
     }
+    has_configuration(cluster)?;
     let fleet = cluster.fleet();
     has_engine(&fleet)?;
     let mut reason = String::new();
@@ -27,6 +28,11 @@ pub(crate) fn ready(config: &Config, admission: &Admission, cluster: &Cluster) -
         }
     }
     Err(reason)
+}
+
+fn has_configuration(cluster: &Cluster) -> Result<(), String> {
+    let known = cluster.live.tenants.check_known();
+    known.map_err(|_| "the router follows the cluster, and has no configuration yet; run `cairn apply`".into())
 }
 
 /// Whether the pool has a healthy engine that serves whole requests, or a healthy pair of a prefill and a decode engine.
@@ -83,6 +89,7 @@ pub(crate) fn ready_without_engines(admission: &Admission, cluster: &Cluster) ->
     if admission.is_draining() {
         return Err("draining".into());
     }
+    has_configuration(cluster)?;
     if cluster.has_started.get().is_none() {
         let view = cluster.view();
         let is_empty = view.applied() > 0

@@ -208,7 +208,7 @@ fn engines(
     let computing = || by_role[..2].iter();
     let are_unlike = computing().any(|speeds| deviation(speeds, |speeds| speeds.prefill_ns_per_token) > DEVIATION_MAX)
         || (by_role.iter()).any(|speeds| deviation(speeds, |speeds| speeds.step_us) > DEVIATION_MAX);
-    let targets = fleet.targets_of(&operator.config, &pool.name);
+    let targets = fleet.targets_of(&pool.name);
     let accuracy = routing.accuracy(&pool.name);
     let is_unfit = accuracy.unfit() != Accuracy::default();
     let is_split = workers.iter().any(|facts| facts.role != Role::Both);

@@ -1,5 +1,10 @@
 //! `POST /cairn/retire`: has all routers forget a model that has no engines.
 
+use std::time::Duration;
+
+use cairn_proto::v1::RetiredRequest;
+use cairn_proto::v1::feed_client::FeedClient;
+use cairn_proto::with_author;
 use http::StatusCode;
 use serde_json::json;
 
@@ -7,10 +12,13 @@ use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::operator::{Operator, findings};
 
+/// Longest wait for the index.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Returns the names that this router has forgotten.
 pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<String, ApiError> {
-    let mut parameters = url::form_urlencoded::parse(query.as_bytes());
-    let Some((_, model)) = parameters.find(|(key, _)| key == "model") else {
+    let parameter = |name: &str| url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);
+    let Some((_, model)) = parameter("model") else {
         return Err(ApiError::invalid("model_missing", "add `?model=NAME` to the path").at("model"));
     };
     let before = operator.cluster.fleet();
@@ -23,8 +31,18 @@ pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<String, Ap
     let after = operator.cluster.fleet();
     let mut names = Vec::from_iter(before.known.keys().filter(|name| !after.known.contains_key(*name)));
     names.sort();
-    tracing::info!(pool, ?names, "an operator has retired a model");
+    let author = parameter("author").unwrap_or_default().1;
+    let is_listed = tokio::time::timeout(REPORT_TIMEOUT, report(operator, name, &author)).await == Ok(Some(()));
+    tracing::info!(pool, ?names, is_listed, "an operator has retired a model");
     Ok(json!({"pool": pool, "names": names}).to_string())
+}
+
+/// Has the index list the change in its history.
+async fn report(operator: &Operator, model: &str, author: &str) -> Option<()> {
+    let node = Some(operator.cluster.view().node()).filter(|node| !node.is_empty())?;
+    let mut feed = FeedClient::new(operator.auth.credentials().client_channel(&node).ok()?);
+    let request = tonic::Request::new(RetiredRequest { model: model.into() });
+    feed.retired(with_author(request, author)).await.ok().map(drop)
 }
 
 /// The pool, and the name to retire: the pool's own, or a name that the pool's engines have dropped.
@@ -49,7 +67,7 @@ fn subject<'a>(fleet: &'a Fleet, model: &'a str) -> Result<(&'a str, &'a str), A
     let mut sections = fleet.sections.iter();
     if let Some(section) = sections.find(|own| own.name == name || own.pools.iter().any(|of| of == name)) {
         return Err(in_use(format!(
-            "[[pool]] {} keeps this model; delete that section, restart the routers, and retry",
+            "[[pool]] {} keeps this model; delete that section, and retry",
             section.name
         )));
     }

@@ -66,7 +66,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut ClientBody) -> Result<
         ));
     }
     let collected = lease.renew(poll, now);
-    let slos = fleet.targets_of(&operator.config, &pool.name);
+    let slos = fleet.targets_of(&pool.name);
     let other = operator.cluster.other_routers.of(Some(&pool));
     let mut routers = operator.cluster.routers.list(now);
     routers.retain(|router| router.name != operator.name);

@@ -7,16 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use cairn_net::kubernetes;
-use cairn_routing::Setting;
 use futures::future::join_all;
 use http::HeaderMap;
 
-use crate::config::{Config, PickerConfig, QueueConfig};
-use crate::fleet::routing_core::RoutingCore;
+use crate::config::PickerConfig;
+use crate::live::{Live, Objectives};
 use crate::operator::findings::objectives::{ObjectiveFaults, ReadFaults};
-use crate::pipeline::queue::{claim::objective_of, settings};
+use crate::pipeline::queue::claim::objective_of;
 use api::Api;
 
 /// The API versions that have had the kind. Of two objectives with one name, that of the later version counts.
@@ -28,48 +26,41 @@ const VERSIONS: [&str; 3] = [
 /// Longest time between two reads. Objectives seldom change.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-type Priorities = BTreeMap<String, i32>;
-
-/// The settings of the queue for requests of gateways.
+/// The priority classes of gateways.
 pub(crate) struct Classes {
-    config: Arc<Config>,
-    queue: ArcSwap<QueueConfig>,
+    live: Arc<Live>,
     pub(super) faults: Arc<ObjectiveFaults>,
 }
 
 /// The result of one round of reads.
 #[derive(Default, PartialEq)]
 struct Snapshot {
-    priorities: Priorities,
+    priorities: Objectives,
     faults: ReadFaults,
 }
 
 impl Classes {
-    pub(crate) fn new(config: Arc<Config>) -> Self {
+    pub(crate) fn new(live: Arc<Live>) -> Self {
         Self {
-            queue: ArcSwap::from_pointee(with_objectives(&config, Priorities::new())),
-            config,
+            live,
             faults: Arc::default(),
         }
     }
 
-    /// The current settings.
-    pub(super) fn queue(&self) -> Arc<QueueConfig> {
-        self.queue.load_full()
-    }
-
     /// Reports a request whose objective is no priority class.
     pub(super) fn check_objective(&self, headers: &HeaderMap, now: Instant) {
-        if let Some(name) = objective_of(headers).filter(|name| !self.queue.load().classes.contains_key(*name)) {
+        if let Some(name) =
+            objective_of(headers).filter(|name| !self.live.sections().gateway_queue.classes.contains_key(*name))
+        {
             self.faults.note_unknown(name, now);
         }
     }
 
     /// Polls the objectives for as long as the router runs. While any read fails, no class is removed.
-    pub(crate) async fn follow(self: Arc<Self>, routing: Arc<RoutingCore>) {
+    pub(crate) async fn follow(self: Arc<Self>) {
         let mut last: Option<Snapshot> = None;
         loop {
-            let mut read = Snapshot::read(&self.config.picker).await;
+            let mut read = Snapshot::read(&self.live.host.picker).await;
             if let Some(last) = last.as_ref()
                 && read.faults.error.is_some()
             {
@@ -77,9 +68,7 @@ impl Classes {
             }
             if last.as_ref() != Some(&read) {
                 let priorities = &read.priorities;
-                let queue = with_objectives(&self.config, priorities.clone());
-                routing.configure(Setting::Classes(settings::classes(&queue)));
-                self.queue.store(queue.into());
+                self.live.set_objectives(priorities.clone());
                 self.faults
                     .note_read(read.faults.clone(), |name| priorities.contains_key(name));
                 if let Some(problem) = &read.faults.error {
@@ -92,23 +81,6 @@ impl Classes {
             // Routers that have started together drift apart.
             tokio::time::sleep(INTERVAL.mul_f64(1.0 - 0.2 * rand::random::<f64>())).await;
         }
-    }
-}
-
-/// Configured classes override objectives of the same name.
-fn with_objectives(config: &Config, mut classes: Priorities) -> QueueConfig {
-    let queue = &config.queue;
-    let max_wait_ms = config.picker.max_wait_ms;
-    classes.extend(queue.classes.clone());
-    QueueConfig {
-        classes,
-        // The gateway controls the headers.
-        trust_headers: true,
-        max_wait_ms: queue.max_wait_ms.min(max_wait_ms),
-        max_silent_wait_ms: queue.max_silent_wait_ms.min(max_wait_ms),
-        // The protocol has no way to send bytes to a client before the engine responds.
-        keep_alive_without_stream: Some(false),
-        ..queue.clone()
     }
 }
 
@@ -164,18 +136,5 @@ impl Snapshot {
 
     fn note_error<T>(&mut self, result: Result<T, String>) -> Option<T> {
         result.map_err(|error| self.faults.error = Some(error)).ok()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn picker_keeps_the_silent_limit_without_a_stream() {
-        let mut config = Config::default();
-        config.queue.keep_alive_without_stream = Some(true);
-        assert!(config.queue.keeps_json_alive());
-        assert!(!with_objectives(&config, Priorities::new()).keeps_json_alive());
     }
 }

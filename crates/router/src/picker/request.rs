@@ -131,6 +131,7 @@ impl Picker {
             headers,
             is_http10: false,
             gateway: None,
+            queue: Arc::clone(&front.cluster.live.sections().gateway_queue),
             clearance: Default::default(),
             party: Default::default(),
         };
@@ -167,11 +168,11 @@ impl Picker {
         mut head: RequestHead,
         exchange: &mut Exchange,
     ) -> Result<Sent, Stop> {
+        self.front.proxy.preparer.tenants.check_known()?;
         self.front.proxy.preparer.check_engine_key(&head.headers)?;
         stream.modes = sent.modes()?;
         self.classes.check_objective(&head.headers, head.received);
         head.gateway = Some(Arc::new(Gateway {
-            queue: self.classes.queue(),
             subset: sent.subset(),
             buffers_response: stream.modes.1 == Mode::Buffered,
         }));

@@ -78,6 +78,8 @@ pub(crate) struct RequestHead {
     pub is_http10: bool,
     /// The gateway that carries the request; `None` if the router does.
     pub gateway: Option<Arc<Gateway>>,
+    /// The settings for its priority class and waits, as they were at its arrival.
+    pub queue: Arc<QueueConfig>,
     pub clearance: Clearance,
     /// Whose share of the router's limits the request uses. The waiting room sets it.
     pub party: Party,
@@ -93,13 +95,6 @@ pub(crate) enum Clearance {
     /// The caller reaches the engines through the other router, so Cairn adds the engines' key too. The number is that
     /// router's id.
     Approved(u64),
-}
-
-impl RequestHead {
-    /// The settings for the request's priority class and waits.
-    pub(crate) fn queue<'a>(&'a self, config: &'a Config) -> &'a QueueConfig {
-        self.gateway.as_ref().map_or(&config.queue, |gateway| &gateway.queue)
-    }
 }
 
 /// Options of `/cairn/explain`, which evaluates a request without sending anything to an engine.
@@ -223,7 +218,7 @@ impl Preparer {
                 let lease = self.trials.running(pool, head.received)?;
                 let request = trial::Request {
                     class: class_name(
-                        head.queue(&self.config),
+                        &head.queue,
                         (&head.headers, parsed.tier_class.as_deref()),
                         parsed.tenant.as_deref(),
                         parsed.claim.class,
@@ -237,7 +232,7 @@ impl Preparer {
             });
             parsed.trial.clone_from(&journal.trial);
         }
-        parsed.set_targets(self.cluster.fleet().targets_of(&self.config, pool));
+        parsed.set_targets(self.cluster.fleet().targets_of(pool));
     }
 
     /// Whether the other router decides by the clients' keys. The default follows the tenants in force.

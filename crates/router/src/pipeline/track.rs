@@ -27,6 +27,7 @@ use crate::error::ApiError;
 use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
+use crate::live::Live;
 use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
@@ -42,6 +43,7 @@ use crate::runtime::timers::CoarseTimers;
 /// The stage that tracks requests.
 pub(crate) struct Tracker {
     pub config: Arc<Config>,
+    pub live: Arc<Live>,
     pub metrics: Metrics,
     pub consumers: Arc<Consumers>,
     pub recordings: Arc<recordings::Recordings>,

@@ -25,7 +25,7 @@ use crate::pipeline::choose::decision::{Decided, refused};
 use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span, overlap_span};
 use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
 use crate::pipeline::queue::ttl::ttl_of;
-use crate::pipeline::queue::{Place, Queue, claim, settings};
+use crate::pipeline::queue::{Place, Queue, claim};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::pipeline::track::timeliness::Timeliness;
@@ -107,7 +107,7 @@ impl WaitingRoom {
     pub(crate) fn new(preparer: Arc<Preparer>, chooser: Arc<Chooser>) -> Self {
         Self {
             metrics: chooser.metrics.clone(),
-            register: Arc::new(Register::new(settings::limits(&chooser.config), &chooser.metrics)),
+            register: Arc::new(Register::new(chooser.cluster.live.clone(), &chooser.metrics)),
             queue: Arc::new(Queue::new(chooser.clone())),
             aborts: chooser
                 .config
@@ -140,7 +140,7 @@ impl WaitingRoom {
         exchange: &mut Exchange,
     ) -> Result<Entered, ApiError> {
         let waiting = |head: &RequestHead, parsed: &Parsed, pool: &str| {
-            let ttl = ttl_of(head.queue(&self.chooser.config), &head.headers);
+            let ttl = ttl_of(&head.queue, &head.headers);
             let about = (parsed.endpoint, parsed.streamed, ttl);
             (
                 about,
@@ -183,7 +183,7 @@ impl WaitingRoom {
             Offered::Failed(request, error) => {
                 let Some(pool) = &error.pool else { return Err(error) };
                 let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
-                parsed.set_targets(self.chooser.cluster.fleet().targets_of(&self.chooser.config, pool));
+                parsed.set_targets(self.chooser.cluster.fleet().targets_of(pool));
                 let tenant = parsed.tenant.as_ref().map_or("", |tenant| &tenant.name);
                 let account = self.metrics.savings.account(pool, tenant);
                 exchange.journal.target(parsed.model.as_deref(), &account, None);
@@ -385,7 +385,7 @@ impl WaitingRoom {
 
     /// The longest time for which a request's connection may wait for an engine. Only a stream gets a keep-alive meanwhile.
     fn longest_wait(&self, head: &RequestHead, is_streamed: bool) -> Duration {
-        let queue = head.queue(&self.chooser.config);
+        let queue = &head.queue;
         Duration::from_millis(if is_streamed {
             queue.max_wait_ms
         } else {
@@ -401,7 +401,7 @@ impl WaitingRoom {
         waited: Duration,
         error: ApiError,
     ) -> Result<Instant, ApiError> {
-        let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
+        let start = Micros::from_ms(self.chooser.cluster.live.sections().queue.wait_for_engine_ms);
         let rest = longest.saturating_sub(waited);
         let wait = Duration::from_micros(start.0).min(rest);
         let shed_after = if claim.is_sheddable { claim.ttft_slo } else { None };
@@ -410,7 +410,8 @@ impl WaitingRoom {
         let paused = error.pool.as_ref().and_then(|pool| fleet.pool(pool)?.paused_for());
         // The engines would hold the request too, so only its own deadline shortens this wait.
         let for_pause = paused.map_or(Duration::ZERO, |age| {
-            let rest = Duration::from_millis(self.chooser.config.queue.wait_for_pause_ms).saturating_sub(age);
+            let rest =
+                Duration::from_millis(self.chooser.cluster.live.sections().queue.wait_for_pause_ms).saturating_sub(age);
             let own = limits
                 .into_iter()
                 .flatten()
@@ -470,7 +471,7 @@ impl WaitingRoom {
     pub(crate) fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
         let targets = [parsed.claim.ttft_slo, parsed.claim.tpot_slo];
         let is_judged = targets != [None; 2] && parsed.endpoint != Endpoint::Other;
-        let queue = head.queue(&self.chooser.config);
+        let queue = &head.queue;
         if exchange.targets.is_some() || (!is_judged && queue.classes.is_empty()) {
             return;
         }

@@ -30,7 +30,7 @@ impl Idle {
             .unwrap();
         let entered = runtime.enter();
         let credentials = load_credentials(&config).unwrap();
-        let front = build(config, &credentials).unwrap();
+        let (front, _) = build(config, &credentials).unwrap();
         drop(entered);
         let router = Self {
             followers: followers(&front),

@@ -1,18 +1,15 @@
 //! Finds a pool's tokenizer: in the configured directory, the engines' model directory, a local model cache or the hub.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use cairn_tokens::{LoadOptions, ModelTokens};
 
-use crate::config::PoolConfig;
+use crate::config::{PoolConfig, read_template};
 use crate::model_files::hub::{Hub, Repository, SCHEME};
 
 /// Model root of engines that use the built-in tokenizer.
 const EMBEDDED_ROOT: &str = "cairn:embedded";
-
-/// Largest accepted chat template; the longest in use have tens of KiB.
-const TEMPLATE_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum number of repositories that are tried for one pool.
 const REPOSITORIES_MAX: usize = 3;
@@ -107,11 +104,26 @@ pub(super) fn load(place: &Place, options: LoadOptions) -> Result<ModelTokens, S
     loaded.map_err(|error| error.to_string())
 }
 
+/// Checks that this host can load the tokenizer that a section names, with its template. That may need a download.
+pub(crate) async fn check(pool: PoolConfig, hub: Arc<Hub>) -> Result<(), String> {
+    let (name, caches) = (pool.tokenizer.clone(), Arc::clone(&hub));
+    let located = tokio::task::spawn_blocking(move || locate(&name, None, &[], &caches)).await;
+    let place = match located.map_err(|error| error.to_string())? {
+        Ok(place) => place,
+        Err(repositories) => download(&repositories, &hub).await?,
+    };
+    let loaded = tokio::task::spawn_blocking(move || load(&place, options_of(&pool)?).map(drop)).await;
+    loaded.map_err(|error| error.to_string())?
+}
+
 /// Load options that match the options of the pool's engines. An error names the configuration field at fault.
 pub(super) fn options_of(pool: &PoolConfig) -> Result<LoadOptions, String> {
-    let chat_template = match pool.chat_template.as_str() {
-        "" => None,
-        path => Some(read_template(path).map_err(|reason| format!("chat_template {path:?} {reason}"))?),
+    let chat_template = match (pool.chat_template.as_str(), &pool.template_text) {
+        ("", _) => None,
+        (_, Some(text)) => Some(text.to_string()),
+        (path, None) => {
+            Some(read_template(path.as_ref()).map_err(|reason| format!("chat_template {path:?} {reason}"))?)
+        }
     };
     Ok(LoadOptions {
         chat_template,
@@ -121,20 +133,6 @@ pub(super) fn options_of(pool: &PoolConfig) -> Result<LoadOptions, String> {
         default_chat_template_kwargs: pool.default_chat_template_kwargs.clone(),
         ..LoadOptions::default()
     })
-}
-
-/// Reads a template like the engines do: Python converts all line ends of a text file to `\n`.
-fn read_template(path: &str) -> Result<String, String> {
-    let unreadable = |error: std::io::Error| format!("can't be read: {error}");
-    let file = std::fs::File::open(path).map_err(unreadable)?;
-    let mut text = String::new();
-    let read = file.take(TEMPLATE_BYTES_MAX + 1).read_to_string(&mut text);
-    if read.map_err(unreadable)? as u64 > TEMPLATE_BYTES_MAX {
-        return Err(format!(
-            "has more than {TEMPLATE_BYTES_MAX} bytes; check that it is a chat template"
-        ));
-    }
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 #[cfg(test)]

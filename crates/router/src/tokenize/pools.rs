@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cairn_tokens::ModelTokens;
 use dashmap::DashMap;
 
+use crate::config::PoolConfig;
 use crate::error::ApiError;
 use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::pool::Pool;
@@ -16,8 +17,8 @@ use crate::tokenize::{BLOCKING_MAX, Budget, Degraded, EncodeInput, Kind, PoolTok
 
 /// One tokenizer for each variant of each pool, and the engines' own where that is missing or wrong.
 pub(crate) struct Tokenizers {
-    /// By [`Pool::variant`], with the name of the pool.
-    by_pool: DashMap<u64, (String, Arc<PoolTokenizer>)>,
+    /// By [`Pool::variant`], with the name of the pool and the settings that the tokenizer is for.
+    by_pool: DashMap<u64, (String, Arc<PoolTokenizer>, Arc<PoolConfig>)>,
     engine: Arc<EngineTokenizer>,
     budget: Budget,
 }
@@ -39,16 +40,22 @@ impl Tokenizers {
     }
 
     /// Keeps a tokenizer for each of these variants, and no other. A new variant starts with a tokenizer of the same
-    /// pool.
+    /// pool. Changed settings need a new tokenizer.
     pub(crate) fn follow<'a>(&self, variants: impl Iterator<Item = &'a Arc<Pool>>) {
         let mut kept = HashSet::new();
         for pool in variants {
-            if kept.insert(pool.variant) && !self.by_pool.contains_key(&pool.variant) {
-                let mut others = self.by_pool.iter().filter(|entry| entry.0 == pool.name);
+            let fits = |settings: &PoolConfig| settings.tokenizes_like(&pool.settings);
+            if kept.insert(pool.variant) && !self.by_pool.get(&pool.variant).is_some_and(|entry| fits(&entry.2)) {
+                let mut others = self
+                    .by_pool
+                    .iter()
+                    .filter(|entry| entry.0 == pool.name && fits(&entry.2));
                 let inherited = others.find_map(|entry| entry.1.inherited()).unwrap_or_default();
                 drop(others);
-                self.by_pool
-                    .insert(pool.variant, (pool.name.clone(), Arc::new(inherited)));
+                self.by_pool.insert(
+                    pool.variant,
+                    (pool.name.clone(), Arc::new(inherited), Arc::clone(&pool.settings)),
+                );
             }
         }
         self.by_pool.retain(|variant, _| kept.contains(variant));

@@ -13,6 +13,10 @@ use super::Service;
 impl v1::feed_server::Feed for Service {
     type FollowStream = BoxStream<'static, Result<v1::FeedFrame, Status>>;
 
+    async fn retired(&self, _: Request<v1::RetiredRequest>) -> Result<Response<v1::RetiredReply>, Status> {
+        Ok(Response::new(v1::RetiredReply {}))
+    }
+
     async fn follow(&self, request: Request<v1::FollowRequest>) -> Result<Response<Self::FollowStream>, Status> {
         let (request, mut world) = (request.into_inner(), self.world.lock());
         let (mut applied_index, digest) = (world.state.applied().0, world.state.digest().0);

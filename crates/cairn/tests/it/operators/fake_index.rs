@@ -46,6 +46,15 @@ impl Admin for FakeIndex {
     async fn members(&self, _: Request<MembersRequest>) -> Reply<MembersReply> {
         missing()
     }
+    async fn history(&self, _: Request<HistoryRequest>) -> Reply<HistoryReply> {
+        missing()
+    }
+    async fn configuration(&self, _: Request<ConfigurationRequest>) -> Reply<ConfigurationReply> {
+        missing()
+    }
+    async fn routers(&self, _: Request<RoutersRequest>) -> Reply<RoutersReply> {
+        missing()
+    }
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Reply<SnapshotReply> {
         missing()
     }

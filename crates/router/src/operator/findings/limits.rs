@@ -20,10 +20,10 @@ pub(super) fn check_shares(operator: &Operator, findings: &mut Findings) {
 pub(super) fn check_headroom(operator: &Operator, pool: &Pool, findings: &mut Findings) {
     let config = &operator.config;
     let pool_has_slo = || {
-        let targets = operator.cluster.fleet().targets_of(config, &pool.name);
+        let targets = operator.cluster.fleet().targets_of(&pool.name);
         targets.first_token.is_some()
     };
-    if !needs_headroom(&config.queue, pool_has_slo) || pool_policy_name(config, pool) != "kv" {
+    if !needs_headroom(&operator.cluster.live.queue(), pool_has_slo) || pool_policy_name(config, pool) != "kv" {
         return;
     }
     let lacks_agent = |worker: &&Worker| worker.source.is_empty() && worker.spec.role != Role::Prefill;

@@ -26,6 +26,7 @@ impl Findings {
             // The text may quote an engine.
             problem: problem.into().chars().filter(|c| !c.is_control()).take(400).collect(),
             change: change.into(),
+            router: String::new(),
         });
     }
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use cairn_checks::Check;
 
 use super::list::{ERROR, Findings, NOTE, WARNING};
-use crate::config::{Config, TenantConfig};
+use crate::config::{Config, QueueConfig, TenantConfig};
 use crate::fleet::Fleet;
+use crate::live::Sections;
 use crate::operator::Operator;
 
 /// Maximum number of findings about tenants. A retired model would otherwise displace all other findings.
@@ -14,16 +15,20 @@ const OF_TENANTS_MAX: usize = 10;
 
 pub(super) fn check(operator: &Operator, fleet: &Fleet, findings: &mut Findings) {
     let config = &operator.config;
+    let sections = operator.cluster.live.sections();
     // An engine that hasn't named its model yet may have any name.
     let knows_all = !fleet.has_unknown() && fleet.workers().next().is_some();
     let mut of_tenants = Findings::default();
     for tenant in operator.preparer.tenants.all() {
-        of_tenant(&tenant, fleet, config, knows_all, &mut of_tenants);
+        of_tenant(&tenant, fleet, (config, &sections), knows_all, &mut of_tenants);
+        if of_tenants.all.len() >= OF_TENANTS_MAX {
+            break;
+        }
     }
     findings.all.extend(of_tenants.all.into_iter().take(OF_TENANTS_MAX));
-    of_absent_pools(fleet, config, findings);
-    of_sections(fleet, config, knows_all, findings);
-    for (alias, name) in operator.cluster.aliases.current().iter() {
+    of_absent_pools(fleet, &fate(config, &sections.queue), findings);
+    of_sections(fleet, &sections, knows_all, findings);
+    for (alias, name) in &sections.aliases {
         let (Some(served), Some(meant)) = (fleet.meaning(alias), fleet.meaning(name)) else {
             continue;
         };
@@ -44,8 +49,7 @@ pub(super) fn check(operator: &Operator, fleet: &Fleet, findings: &mut Findings)
 }
 
 /// What happens to the requests of a pool without engines.
-pub(super) fn fate(config: &Config) -> String {
-    let queue = &config.queue;
+pub(super) fn fate(config: &Config, queue: &QueueConfig) -> String {
     let [streamed, silent] = [queue.max_wait_ms, queue.max_silent_wait_ms].map(|ms| ms.min(queue.wait_for_engine_ms));
     if streamed.max(silent) == 0 {
         return "its requests get status 503".into();
@@ -67,7 +71,7 @@ pub(super) fn fate(config: &Config) -> String {
     text + ", and then get status 503"
 }
 
-fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
+fn of_absent_pools(fleet: &Fleet, fate: &str, findings: &mut Findings) {
     let has_engines = |name: &str| fleet.model(name).is_some_and(|target| !target.pool.workers.is_empty());
     let absent = fleet
         .known
@@ -77,7 +81,7 @@ fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
     let severity = if fleet.workers().next().is_none() { ERROR } else { NOTE };
     for pool in absent.map(|(_, pool)| pool).collect::<BTreeSet<_>>() {
         findings.pool.clone_from(pool);
-        let problem = format!("it has no engine, so {}", fate(config));
+        let problem = format!("it has no engine, so {fate}");
         findings.add(
             severity,
             Check::NoEngine,
@@ -87,7 +91,7 @@ fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
     }
 }
 
-fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut Findings) {
+fn of_sections(fleet: &Fleet, sections: &Sections, knows_all: bool, findings: &mut Findings) {
     for section in &fleet.sections {
         let (name, keys) = (
             &section.name,
@@ -95,7 +99,7 @@ fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut F
         );
         findings.pool.clone_from(&section.pools[0]);
         if !section.was_served && fleet.workers().next().is_some() {
-            let may_start = config.queue.wait_for_engine_ms > 0 || !knows_all;
+            let may_start = sections.queue.wait_for_engine_ms > 0 || !knows_all;
             findings.add(
                 if may_start { NOTE } else { WARNING },
                 Check::UnmatchedSetting,
@@ -117,7 +121,7 @@ fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut F
             );
         }
     }
-    for section in &config.pool {
+    for section in &sections.pools {
         findings.pool.clone_from(&section.name);
         for name in section.adapters.iter().filter(|name| fleet.meaning(name).is_none()) {
             let problem = format!("`adapters` has {name}, which no engine lists");
@@ -131,9 +135,15 @@ fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut F
     }
 }
 
-fn of_tenant(tenant: &TenantConfig, fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut Findings) {
+fn of_tenant(
+    tenant: &TenantConfig,
+    fleet: &Fleet,
+    (config, sections): (&Config, &Sections),
+    knows_all: bool,
+    findings: &mut Findings,
+) {
     let TenantConfig { name, class, .. } = tenant;
-    if !class.is_empty() && !config.queue.classes.contains_key(class) {
+    if !class.is_empty() && !sections.queue.classes.contains_key(class) {
         // A gateway's objectives are classes too.
         let severity = if config.picker.inference_pools.is_empty() {
             WARNING
@@ -154,7 +164,7 @@ fn of_tenant(tenant: &TenantConfig, fleet: &Fleet, config: &Config, knows_all: b
         .flatten()
         .filter(|model| fleet.meaning(model).is_none())
     {
-        let is_expected = config.pool.iter().any(|section| section.adapters.contains(model));
+        let is_expected = sections.pools.iter().any(|section| section.adapters.contains(model));
         findings.add(
             if knows_all && !is_expected { WARNING } else { NOTE },
             Check::UnmatchedSetting,

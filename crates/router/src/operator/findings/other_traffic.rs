@@ -79,7 +79,7 @@ impl OtherTraffic {
                 judged,
                 missed,
             });
-            if let Some(problem) = window.problem(operator.config.queue.target_share.late()) {
+            if let Some(problem) = window.problem(operator.cluster.live.queue().target_share.late()) {
                 findings.pool.clone_from(&pool.name);
                 let change = format!(
                     "send all traffic of these engines through Cairn. To keep your present router, pass the traffic through to it \

@@ -33,7 +33,7 @@ impl Waits {
         let tallies = self
             .0
             .get_or_insert_with(|| operator.waiting_room.register.tallies(&operator.routing));
-        let targets = fleet.targets_of(&operator.config, pool);
+        let targets = fleet.targets_of(pool);
         // The demand's waits include the time before the queue, so these may be shorter.
         let notable = || {
             let of_pool = tallies.iter().filter(|((group, _), _)| group.pool == pool);
@@ -42,7 +42,7 @@ impl Waits {
         if notable().next().is_none() {
             return;
         }
-        let queue = &operator.config.queue;
+        let queue = &operator.cluster.live.queue();
         if notable().all(|((group, _), tally)| tally.longest < allowed_wait(queue, targets, group.class)) {
             let change = "nothing: these requests can still meet their TTFT SLO, or are batch work, which waits for spare engines";
             findings.add(NOTE, Check::Queue, problem, change);

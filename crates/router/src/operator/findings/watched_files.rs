@@ -10,7 +10,7 @@ use crate::config::finding_of;
 const FINDINGS_MAX: usize = 10;
 
 /// The process watches the files. As a finding, a warning also reaches the index, the console and the alerts.
-pub(super) fn check(router: &str, findings: &mut Findings) {
+pub(super) fn check(findings: &mut Findings) {
     let warnings = ConfigWarning::all();
     let mut found = Vec::from_iter(
         warnings
@@ -20,7 +20,7 @@ pub(super) fn check(router: &str, findings: &mut Findings) {
     // Saved changes come first.
     found.sort_by_key(|(check, _)| *check != Check::UnappliedChange);
     for (check, warning) in found.into_iter().take(FINDINGS_MAX) {
-        let problem = format!("{router}: {}: {}", warning.setting, warning.problem);
+        let problem = format!("{}: {}", warning.setting, warning.problem);
         findings.add(WARNING, check, problem, &warning.remedy);
     }
 }

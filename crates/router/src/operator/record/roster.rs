@@ -33,6 +33,7 @@ pub(super) async fn read(operator: &Operator, recording: &Recording, key: &SipHa
     let all: Vec<&Worker> = pools().flat_map(|pool| &pool.workers).collect();
     sample_adapter_slots(operator, &all).await;
     let tiers = Tiers::of(&operator.cluster.view().index(), &fleet, &recording.pools);
+    let queue = operator.cluster.live.queue();
     let (config, locked) = (&operator.config, operator.routing.lock());
     let routing = locked.status();
     let with_facts = all
@@ -69,15 +70,15 @@ pub(super) async fn read(operator: &Operator, recording: &Recording, key: &SipHa
         })
     });
     let engines = |places: &BTreeSet<Place>| places.iter().map(|place| place.engine).collect::<BTreeSet<_>>().len();
-    let targets = fleet.targets_of(config, recording.pools.first()?);
+    let targets = fleet.targets_of(recording.pools.first()?);
     Some(Roster {
         workers: workers.collect(),
         engines_per_host: hosts.values().map(engines).max().unwrap_or(0) as u32,
         shared_tokens: tiers.shared,
-        has_queue: config.queue.enabled,
+        has_queue: queue.enabled,
         targets_ms: [targets.first_token, targets.output_token].map(|time| time.map(|Micros(us)| us / 1_000)),
         target_share: targets.share,
-        deadline_ms: known(config.queue.deadline_ms),
+        deadline_ms: known(queue.deadline_ms),
         disaggregation: config.disaggregation,
         decoders_serve_whole: serving
             .iter()

@@ -58,7 +58,7 @@ impl Limit {
 
 /// The limits that have a fixed size. `open_files` is the process's limit.
 pub(super) fn sizes(config: &Config, open_files: u64) -> Vec<(Limit, u64)> {
-    let queue = settings::limits(config);
+    let queue = settings::limits(config, &config.queue);
     let memory = config.body_memory_bytes as u64;
     // A request takes one file for its client and one for its engine.
     let requests = open_files / 2;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ const GATES_KEPT: usize = 1_024;
 
 /// What each group uses of each limit.
 pub(crate) struct Shares {
-    sizes: BTreeMap<Limit, u64>,
+    sizes: BTreeMap<Limit, AtomicU64>,
     used: Mutex<Usage>,
     /// A gate admits a group's share of a tokenizer's threads. The key is the tokenizer, the group and that share.
     gates: Mutex<BTreeMap<(u64, Group, u64), Arc<Semaphore>>>,
@@ -57,11 +58,16 @@ impl Shares {
 
     fn with_sizes(sizes: Vec<(Limit, u64)>) -> Arc<Self> {
         Arc::new(Self {
-            sizes: sizes.into_iter().collect(),
+            sizes: sizes.into_iter().map(|(limit, size)| (limit, size.into())).collect(),
             used: Mutex::default(),
             gates: Mutex::default(),
             rejections: Rejections::default(),
         })
+    }
+
+    /// Follows a change of `queue.max_requests`.
+    pub(crate) fn set_queue_places(&self, places: usize) {
+        self.sizes[&Limit::QueuePlaces].store(places as u64, Ordering::Relaxed);
     }
 
     /// Takes an amount of a limit, or rejects the request if that exceeds the party's share.
@@ -75,7 +81,10 @@ impl Shares {
     /// Counts an amount of a limit, also beyond the party's share. A group's first request always fits, however large.
     pub(crate) fn hold(self: &Arc<Self>, party: &Party, limit: Limit, amount: u64) -> Portion {
         let groups = party.groups();
-        let mut room = self.sizes.get(&limit).copied().unwrap_or(u64::MAX);
+        let mut room = self
+            .sizes
+            .get(&limit)
+            .map_or(u64::MAX, |size| size.load(Ordering::Relaxed));
         let mut fits = true;
         let mut of_larger_group = 0_u64;
         let mut used = self.used.lock();

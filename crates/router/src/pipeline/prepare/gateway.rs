@@ -1,17 +1,13 @@
 //! The constraints on a request that a gateway carries to the engine.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 
-use crate::config::QueueConfig;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::fleet::target::Target;
 
 /// The conditions of a gateway.
 pub(crate) struct Gateway {
-    /// Replaces the router's settings for classes and waiting.
-    pub queue: Arc<QueueConfig>,
     /// The only endpoints that the gateway allows.
     pub subset: Option<Subset>,
     /// Whether the gateway buffers the whole response, so that the first token can't be seen.

@@ -34,7 +34,7 @@ impl Preparer {
             }
             None => None,
         };
-        let queue = head.queue(&self.config);
+        let queue = &head.queue;
         let sent = match queue.trust_headers {
             true => self.target_headers.read(&head.headers, head.received),
             false => TargetsConfig::default(),

@@ -112,11 +112,11 @@ impl Preparer {
         }
         if !parsed.streamed && !fields.truncates && exceeds_context(&request, &target) {
             // The engine will probably reject the request, and that error would lose its status after a keep-alive.
-            let silent_wait = Micros::from_ms(head.queue(&self.config).max_silent_wait_ms);
+            let silent_wait = Micros::from_ms(head.queue.max_silent_wait_ms);
             parsed.claim = parsed.claim.held_at_most(silent_wait);
         }
         if let Some(journal) = journal {
-            let sender = || parsed.sender(&request.adapter, head.queue(&self.config));
+            let sender = || parsed.sender(&request.adapter, &head.queue);
             journal.prepared(&request, body, sender, fields.several_sequences);
         }
         check_outputs(&target, parsed.endpoint, body, &fields)?;
@@ -132,7 +132,7 @@ impl Preparer {
         head: &RequestHead,
         in_body: (&ScannedBody, Option<i64>),
     ) {
-        let queue = head.queue(&self.config);
+        let queue = &head.queue;
         let Some(priority) = Priority::of(queue, pool, (Some(parsed.endpoint), &head.headers), in_body) else {
             return;
         };

@@ -26,7 +26,7 @@ impl Preparer {
             return Ok(None);
         };
         let mut party = self.party_without_urgency(head, None);
-        if party.class != REJECTED_CLASS && tier_may_decide(head.queue(&self.config), &head.headers) {
+        if party.class != REJECTED_CLASS && tier_may_decide(&head.queue, &head.headers) {
             // The body may select any class. Until then, only the tenant's share applies.
             party.class = UNREAD_CLASS;
             party.has_higher_class = false;
@@ -60,7 +60,7 @@ impl Preparer {
     fn party(&self, head: &RequestHead, body: &ScannedBody) -> Party {
         // As for an unknown endpoint, only a few short members are read.
         let fields = Fields::read(body, &body.members(), Endpoint::Other).unwrap_or_default();
-        let queue = head.queue(&self.config);
+        let queue = &head.queue;
         let mut party = self.party_without_urgency(head, fields.service_tier.as_deref());
         let fleet = self.cluster.fleet();
         let pool = match &fields.model {
@@ -79,7 +79,7 @@ impl Preparer {
     }
 
     fn party_without_urgency(&self, head: &RequestHead, tier: Option<&str>) -> Party {
-        let queue = head.queue(&self.config);
+        let queue = &head.queue;
         let identified = self.tenants.salt(&head.headers, None).and_then(|(_, tenant)| {
             let sources = (&head.headers, tier.and_then(|tier| class_of_tier(queue, tier)));
             let (claim, _) = claim_of(

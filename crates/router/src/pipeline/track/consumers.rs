@@ -8,7 +8,7 @@ use super::description::{Description, Slow};
 use super::finished::{FinishedRequest, Progress};
 use super::targets::{RequestClass, is_batch_class};
 use crate::api::Endpoint;
-use crate::config::Config;
+use crate::live::Live;
 use crate::metrics::Metrics;
 use crate::metrics::distribution::Latency;
 use crate::metrics::history::History;
@@ -22,7 +22,7 @@ const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
 
 /// The consumers of the records.
 pub(crate) struct Consumers {
-    config: Arc<Config>,
+    live: Arc<Live>,
     metrics: Metrics,
     pub history: Arc<History>,
     slow: Slow,
@@ -30,9 +30,9 @@ pub(crate) struct Consumers {
 }
 
 impl Consumers {
-    pub(crate) fn new(config: Arc<Config>, metrics: Metrics, notable: Arc<NotableRequests>) -> Self {
+    pub(crate) fn new(live: Arc<Live>, metrics: Metrics, notable: Arc<NotableRequests>) -> Self {
         Self {
-            config,
+            live,
             metrics,
             history: Arc::default(),
             slow: Slow::default(),
@@ -42,7 +42,8 @@ impl Consumers {
 
     /// The group that a request counts for. `pool` stands in for the pool of a request without an account.
     pub(super) fn group(&self, progress: &Progress, pool: Option<&str>, class: Option<&RequestClass>) -> Arc<Group> {
-        let queue = &self.config.queue;
+        let sections = self.live.sections();
+        let queue = &sections.queue;
         let label = class.map(|class| class.label(queue)).unwrap_or_default();
         let names = Names {
             pool: progress.pool().or(pool).unwrap_or_default(),

@@ -41,7 +41,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn new(tracker: &Tracker, chosen: &Chosen) -> Self {
-        let pause_max = Duration::from_millis(tracker.config.queue.wait_for_pause_ms);
+        let pause_max = Duration::from_millis(tracker.live.sections().queue.wait_for_pause_ms);
         let choice = &chosen.choice;
         let since = Instant::now();
         let engine_of = |id| Some((id, Arc::clone(&chosen.fleet.worker(id)?.1.engine)));

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use crate::error::ApiError;
 use crate::fleet::routing_core::RoutingCore;
+use crate::live::Live;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::metrics::queue::QueueMetrics;
@@ -18,11 +19,12 @@ use crate::pipeline::admit::shares::{Portion, Shares};
 use crate::pipeline::choose::Waited;
 use crate::pipeline::choose::decision::refused;
 use crate::pipeline::prepare::Parsed;
+use crate::pipeline::queue::settings;
 use crate::pipeline::track::journal::Journal;
 
 /// The waiting requests.
 pub(crate) struct Register {
-    limits: QueueLimits,
+    live: Arc<Live>,
     metrics: QueueMetrics,
     state: Mutex<State>,
 }
@@ -106,9 +108,13 @@ pub(crate) struct SeatId {
 }
 
 impl Register {
-    pub(super) fn new(limits: QueueLimits, metrics: &Metrics) -> Self {
+    fn limits(&self) -> QueueLimits {
+        settings::limits(&self.live.host, &self.live.sections().queue)
+    }
+
+    pub(super) fn new(live: Arc<Live>, metrics: &Metrics) -> Self {
         Self {
-            limits,
+            live,
             metrics: metrics.queue.clone(),
             state: Mutex::default(),
         }
@@ -285,7 +291,7 @@ impl Seat {
         is_queued: bool,
     ) -> Result<(), ApiError> {
         // A queue that rejects makes room when it is needed, by displacing the requests that rank last.
-        let may_be_displaced = self.register.limits.refuses && is_queued;
+        let may_be_displaced = self.register.limits().refuses && is_queued;
         let take = |limit, amount| match may_be_displaced {
             true => Ok(shares.hold(party, limit, amount)),
             false => shares.take(party, limit, amount),
@@ -305,7 +311,7 @@ impl Seat {
     /// The request waits for an engine, within the limits of the queue. Otherwise the request fails, by default with
     /// `error`.
     pub(super) fn without_engine(&mut self, error: ApiError) -> Result<(), ApiError> {
-        let limits = self.register.limits;
+        let limits = self.register.limits();
         let mut state = self.register.state.lock();
         state.set(self.number, &self.claim, Where::NoEngine);
         if limits.are_exceeded([&state.occupancy], self.claim.owner) == (false, false) {

@@ -145,6 +145,7 @@ impl Eligible {
                 uri: head.uri.clone(),
                 headers: head.headers.clone(),
                 gateway: None,
+                queue: Arc::clone(&head.queue),
                 party: head.party.clone(),
                 ..*head
             },

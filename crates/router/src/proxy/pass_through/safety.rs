@@ -58,7 +58,8 @@ pub(super) fn check_unknown(
     let model = model.map(str::to_owned).or_else(in_body);
     let model = model.or_else(|| form::field(&head.headers, &held.bytes, "model"));
     let accepts = |section: &PoolConfig| section.ignored_salt == IgnoredSalt::Accept;
-    let mut sections = preparer.config.pool.iter();
+    let in_force = preparer.cluster.live.sections();
+    let mut sections = in_force.pools.iter();
     let is_accepted = match &model {
         Some(name) => sections.any(|section| section.name == *name && accepts(section)),
         None => !fleet.pools.is_empty() && fleet.pools.iter().all(|pool| accepts(&pool.settings)),

@@ -14,8 +14,8 @@ const TEXT: &str = "A router of Cairn has had tenants. Without any, it serves no
 ///
 /// A router may have no `data_dir` or a temporary one, and its configuration may be read-only. So the mark goes to both
 /// places, and one is enough.
-pub(super) struct History {
-    marks: Vec<PathBuf>,
+pub(crate) struct Mark {
+    paths: Vec<PathBuf>,
     is_open: bool,
     /// Beyond loopback, a router without credentials doesn't start, so it can do without the mark.
     needs_mark: bool,
@@ -23,8 +23,8 @@ pub(super) struct History {
     may_write: AtomicBool,
 }
 
-impl History {
-    pub(super) fn new(config: &Config) -> Self {
+impl Mark {
+    pub(crate) fn new(config: &Config) -> Self {
         let mut marks = Vec::new();
         if !config.data_dir.is_empty() {
             marks.push(Path::new(&config.data_dir).join(NAME));
@@ -32,24 +32,28 @@ impl History {
         if !config.source_file.is_empty() {
             marks.push(format!("{}.{NAME}", config.source_file).into());
         }
+        // A trainer's router can't have tenants.
+        if config.training.enabled {
+            marks.clear();
+        }
         Self {
             needs_mark: config.is_local() && !marks.is_empty(),
-            marks,
+            paths: marks,
             is_open: config.open,
             may_write: AtomicBool::new(false),
         }
     }
 
     /// Whether the router serves nobody while it has no tenants.
-    pub(super) fn keeps_closed(&self) -> bool {
+    pub(crate) fn keeps_closed(&self) -> bool {
         !self.is_open && self.is_marked()
     }
 
     /// Lets [`Self::record`] write from now on. An open router without tenants forgets that it had some.
-    pub(super) fn begin(&self, has_tenants: bool) {
+    pub(crate) fn begin(&self, has_tenants: bool) {
         self.may_write.store(true, Ordering::Relaxed);
         if self.is_open && !has_tenants {
-            for mark in self.marks.iter().filter(|mark| is_own(mark)) {
+            for mark in self.paths.iter().filter(|mark| is_own(mark)) {
                 // A mark that stays only keeps a later start closed.
                 let _ = std::fs::remove_file(mark);
             }
@@ -60,13 +64,13 @@ impl History {
     ///
     /// # Errors
     /// No place takes the mark, and a restart without tenants would open the router.
-    pub(super) fn record(&self) -> Result<(), String> {
+    pub(crate) fn record(&self) -> Result<(), String> {
         if !self.may_write.load(Ordering::Relaxed) {
             return Ok(());
         }
 
         let mut failures = Vec::new();
-        for mark in self.marks.iter().filter(|mark| !mark.exists()) {
+        for mark in self.paths.iter().filter(|mark| !mark.exists()) {
             if let Err(error) = write(mark) {
                 failures.push(format!("{}: {error}", mark.display()));
             }
@@ -82,7 +86,7 @@ impl History {
     }
 
     fn is_marked(&self) -> bool {
-        self.marks.iter().any(|mark| mark.exists())
+        self.paths.iter().any(|mark| mark.exists())
     }
 }
 
@@ -105,8 +109,8 @@ fn write(mark: &Path) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    fn history(data_dir: &Path, source_file: &Path, listen: &str) -> History {
-        History::new(&Config {
+    fn mark(data_dir: &Path, source_file: &Path, listen: &str) -> Mark {
+        Mark::new(&Config {
             data_dir: data_dir.display().to_string(),
             source_file: source_file.display().to_string(),
             listen: listen.into(),
@@ -117,22 +121,22 @@ mod tests {
     #[test]
     fn one_writable_place_is_enough() {
         let dir = tempfile::tempdir().unwrap();
-        let history = history(dir.path(), &dir.path().join("missing/router.toml"), "127.0.0.1:1");
-        history.record().unwrap();
-        assert!(!history.keeps_closed(), "a check of the configuration writes nothing");
+        let mark = mark(dir.path(), &dir.path().join("missing/router.toml"), "127.0.0.1:1");
+        mark.record().unwrap();
+        assert!(!mark.keeps_closed(), "a check of the configuration writes nothing");
 
-        history.begin(true);
-        history.record().unwrap();
-        assert!(history.keeps_closed());
+        mark.begin(true);
+        mark.record().unwrap();
+        assert!(mark.keeps_closed());
     }
 
     #[test]
     fn local_router_without_a_writable_place_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         for (listen, may_start) in [("127.0.0.1:1", false), ("0.0.0.0:1", true)] {
-            let history = history(Path::new(""), &dir.path().join("missing/router.toml"), listen);
-            history.begin(true);
-            assert_eq!(history.record().is_ok(), may_start, "{listen}");
+            let mark = mark(Path::new(""), &dir.path().join("missing/router.toml"), listen);
+            mark.begin(true);
+            assert_eq!(mark.record().is_ok(), may_start, "{listen}");
         }
     }
 }

@@ -1,61 +1,102 @@
-//! All files of the tenants. The files are read together, but each key file is accepted or rejected separately.
+//! The source `file`: the router's own file, its `tenants_file` and `aliases_file`, and the files that those name.
+//!
+//! The files are read together, but each key file is accepted or rejected separately.
+
+mod aliases_file;
+mod list;
+mod roster;
+mod saved;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, FileContent, FileReader, SecretFile};
+use cairn_net::security::{CredentialFiles, Credentials, FileContent, FileReader, Reloaded, SecretFile};
 use cairn_telemetry::ConfigWarning;
 use parking_lot::Mutex;
 
-use super::history::History;
-use super::roster::{Roster, Section};
-use super::saved::{Lists, Obstacles, OwnFile, Restart};
+use super::{AliasMap, Live, Update, aliases_in, replace_warnings};
 use crate::access::key_file;
+use crate::access::tenants::Clients;
 use crate::config::{Config, SAVED_FILE, TenantConfig};
+use roster::{Roster, Section};
+use saved::{Lists, Obstacles, OwnFile, Restart};
 
-/// The router's configuration file and `tenants_file`, with the key files named there.
-pub(super) struct TenantFiles {
-    /// The configuration at the router's start.
-    config: Config,
+/// The tenants that a configuration and its `tenants_file` list at the moment. A file that a router would reject lists none.
+#[must_use]
+pub fn listed_tenants(config: &Config) -> Vec<TenantConfig> {
+    let content = std::fs::read(&config.tenants_file).unwrap_or_default();
+    let in_file = list::List::parse(&content).unwrap_or_default().tenants;
+    config.tenant.iter().cloned().chain(in_file).collect()
+}
+
+/// Keeps a router's settings equal to its files, until this is dropped.
+pub(crate) struct FileSource(Reloaded<Files>);
+
+struct Files {
+    live: Arc<Live>,
     own_file: OwnFile,
-    history: Arc<History>,
     reader: Mutex<FileReader>,
     in_force: Mutex<InForce>,
-    /// Whether the latest read has found files that can't take effect.
-    pub is_held: Arc<AtomicBool>,
 }
 
 struct InForce {
     lists: Lists,
+    aliases: AliasMap,
     roster: Arc<Roster>,
 }
 
 /// The contents of the files.
 #[derive(Clone, PartialEq)]
-pub(super) struct Contents {
+struct Contents {
     lists: Lists,
     obstacles: Obstacles,
     sections: Vec<Section>,
+    /// `None` without an `aliases_file`.
+    aliases: Option<Result<AliasMap, String>>,
 }
 
-impl TenantFiles {
+impl FileSource {
+    /// Reads the files, and again after each change, as long as `credentials` are watched. With a `tenants_file`, clients need
+    /// a key even while the list is empty.
+    ///
+    /// # Errors
+    /// The first file that can't be used, and what to do. A revoked tenant is no error.
+    pub(crate) fn open(live: &Arc<Live>, credentials: &Credentials) -> Result<Self, String> {
+        let Ok(files) = Reloaded::load(Files::new(live)?);
+        if let Some(problem) = files.current().problems.first() {
+            return Err(problem.clone());
+        }
+        credentials.watch_files(&files);
+        Ok(Self(files))
+    }
+
+    /// The problems with which a router starts.
+    pub(crate) fn tolerated_problems(&self) -> Vec<String> {
+        self.0.current().tolerated.clone()
+    }
+}
+
+impl Files {
     /// # Errors
     /// The fault of `tenants_file`.
-    pub(super) fn new(config: &Config, history: Arc<History>) -> Result<Self, String> {
+    fn new(live: &Arc<Live>) -> Result<Self, String> {
+        let config = &live.host;
         let mut reader = FileReader::default();
-        let lists = Lists::at_start(&mut reader, config)?;
-        let roster = Arc::new(Roster {
-            is_required: lists.require_keys() || history.keeps_closed(),
-            ..Roster::default()
-        });
+        let mut lists = Lists::at_start(&mut reader, config)?;
+        lists.read_templates(&[]);
+        let in_force = InForce {
+            aliases: aliases_in(&lists.pools),
+            roster: Arc::new(Roster {
+                is_required: lists.require_keys() || live.mark.keeps_closed(),
+                ..Roster::default()
+            }),
+            lists,
+        };
         Ok(Self {
-            config: config.clone(),
+            live: Arc::clone(live),
             own_file: OwnFile::new(&mut reader, config),
-            history,
             reader: Mutex::new(reader),
-            in_force: Mutex::new(InForce { lists, roster }),
-            is_held: Arc::default(),
+            in_force: Mutex::new(in_force),
         })
     }
 
@@ -69,12 +110,20 @@ impl TenantFiles {
             warning.setting.insert_str(0, "tenants_file: ");
         }
         warnings.extend(TenantConfig::warnings(own));
-        warnings.extend(self.config.class_warnings(own));
+        let with_queue = Config {
+            queue: contents.lists.queue.clone(),
+            picker: self.live.host.picker.clone(),
+            ..Config::default()
+        };
+        warnings.extend(with_queue.class_warnings(own));
+        if let Some(aliases) = &contents.aliases {
+            warnings.extend(aliases_file::warning(&self.live.host, aliases, &contents.lists.pools));
+        }
         for Section { config, keys, .. } in &contents.sections {
             warnings.extend(keys.iter().filter_map(|keys| keys.warning(&config.api_key_file)));
         }
-        if contents.obstacles.tenants_differ {
-            warnings.extend(contents.obstacles.restart.map(restart_warning));
+        if contents.obstacles.sections_differ {
+            warnings.extend(contents.obstacles.restart.clone().map(restart_warning));
         }
         warnings
     }
@@ -83,8 +132,12 @@ impl TenantFiles {
 fn restart_warning(restart: Restart) -> ConfigWarning {
     let (problem, remedy) = match restart {
         Restart::Setting(setting) => (
-            format!("no tenant is added or changed, because {setting} has changed too"),
+            format!("tenants, pools and queue stay as they are, because {setting} has changed too"),
             "restart the router, or undo that change",
+        ),
+        Restart::Missing(fault) => (
+            format!("tenants, pools and queue stay as they are, because of {fault}"),
+            "correct the file before the router starts again",
         ),
         Restart::NoTenants => (
             "the last tenant was removed, so every client gets status 401".into(),
@@ -94,7 +147,7 @@ fn restart_warning(restart: Restart) -> ConfigWarning {
     ConfigWarning::new(format!("{SAVED_FILE} of tenants"), problem, remedy).costly()
 }
 
-impl CredentialFiles for TenantFiles {
+impl CredentialFiles for Files {
     type Content = Contents;
     type Value = Arc<Roster>;
     type Error = std::convert::Infallible;
@@ -104,7 +157,6 @@ impl CredentialFiles for TenantFiles {
         let in_force = self.in_force.lock();
         let mut lists = in_force.lists.clone();
         let obstacles = self.own_file.follow(reader, &mut lists, in_force.roster.is_required);
-        self.is_held.store(!obstacles.are_absent(), Ordering::Relaxed);
         let sections = lists.tenants().map(|config| Section {
             config: config.clone(),
             keys: read_keys(reader, &config.api_key_file),
@@ -116,6 +168,7 @@ impl CredentialFiles for TenantFiles {
             lists,
             obstacles,
             sections,
+            aliases: aliases_file::read(&self.live.host),
         })
     }
 
@@ -128,18 +181,27 @@ impl CredentialFiles for TenantFiles {
         next.tolerated.extend(obstacles.tenants_file_fault);
         if next.is_required {
             next.tolerated.extend(obstacles.own_fault);
-            next.tolerated.extend(self.history.record().err());
+            next.tolerated.extend(self.live.mark.record().err());
         }
         next.warnings = self.warnings(contents);
-        for corrected in in_force
-            .roster
-            .warnings
-            .iter()
-            .filter(|old| !next.warnings.contains(old))
-        {
-            ConfigWarning::withdraw(&corrected.setting);
+        replace_warnings(&in_force.roster.warnings, &next.warnings);
+
+        match &contents.aliases {
+            None => in_force.aliases = aliases_in(&contents.lists.pools),
+            Some(Ok(aliases)) => in_force.aliases.clone_from(aliases),
+            Some(Err(_)) => {}
         }
-        next.warnings.iter().cloned().for_each(ConfigWarning::report);
+        self.live.put(Update {
+            clients: if next.is_required {
+                Clients::Tenants
+            } else {
+                Clients::Any
+            },
+            tenants: next.tenants.clone(),
+            pools: contents.lists.pools.clone(),
+            aliases: in_force.aliases.clone(),
+            queue: contents.lists.queue.clone(),
+        });
         in_force.lists = contents.lists.clone();
         in_force.roster = Arc::new(next);
         Ok(Arc::clone(&in_force.roster))
@@ -148,7 +210,7 @@ impl CredentialFiles for TenantFiles {
     fn describe(&self, roster: &Arc<Roster>) -> String {
         let keys: usize = roster.tenants.iter().map(|tenant| tenant.keys.len()).sum();
         format!(
-            "API keys of tenants; number of tenants: {}, of keys: {keys}",
+            "tenants, pools and queue; number of tenants: {}, of keys: {keys}",
             roster.tenants.len()
         )
     }
@@ -173,11 +235,9 @@ fn read_keys(reader: &mut FileReader, path: &Path) -> Result<SecretFile, String>
     Ok(SecretFile::parse(&content))
 }
 
-/// The whole content is the secret, which may be binary. Nobody sends the secret, and another one would cost the cache.
 fn read_secret(reader: &mut FileReader, path: &Path) -> FileContent {
-    let secret = reader.read(path, key_file::read)?.trim_ascii().to_vec();
-    if secret.is_empty() {
-        return Err("is empty; write the secret into it".into());
-    }
-    Ok(secret)
+    key_file::secret_in(&reader.read(path, key_file::read)?)
 }
+
+#[cfg(test)]
+mod tests;

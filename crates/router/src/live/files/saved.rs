@@ -1,7 +1,7 @@
-//! Decides which tenants of the saved files are in force.
+//! Decides which tenants, pools and queue of the saved files are in force.
 //!
 //! The router's own file and its `tenants_file` take effect together or not at all. While they can't, the router keeps
-//! its tenants, except those that the files have clearly revoked.
+//! what it has, except the tenants that the files have clearly revoked.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,18 @@ use cairn_net::security::{FileContent, FileReader};
 
 use super::list::{self, List};
 use crate::access::key_file;
-use crate::config::{Config, PASS_THROUGH, TenantConfig};
+use crate::config::{Config, PASS_THROUGH, PoolConfig, QueueConfig, TenantConfig, read_template};
+use crate::model_files::check_files;
 
-/// The tenants of both files.
+/// The sections of both files.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Lists {
     pub own: Vec<TenantConfig>,
     /// The setting's value; empty for none.
     pub tenants_file: String,
     pub of_tenants_file: List,
+    pub pools: Vec<PoolConfig>,
+    pub queue: QueueConfig,
 }
 
 /// Why the saved files aren't in force. Empty if they are.
@@ -27,17 +30,19 @@ pub(super) struct Obstacles {
     pub own_fault: Option<String>,
     pub tenants_file_fault: Option<String>,
     pub restart: Option<Restart>,
-    /// Whether the files are valid, and have other tenants than the router.
-    pub tenants_differ: bool,
+    /// Whether the files are valid, and have other sections than the router.
+    pub sections_differ: bool,
 }
 
-/// Why valid files need a restart.
-#[derive(Clone, Copy, PartialEq)]
+/// Why valid files don't take effect.
+#[derive(Clone, PartialEq)]
 pub(super) enum Restart {
     /// This setting has changed. Without the change, tenants could be locked out, or others get in.
     Setting(&'static str),
     /// No tenant is left. A slip in an editor must not open a router, so it serves nobody.
     NoTenants,
+    /// A pool names a file that doesn't exist, so the router wouldn't start either.
+    Missing(String),
 }
 
 /// The router's own file.
@@ -45,6 +50,9 @@ pub(super) struct OwnFile {
     path: PathBuf,
     /// The file at the router's start, without what flags or `cairn up` have added.
     at_start: Config,
+    /// What those have added to `[queue]`. It applies while the file doesn't set the same keys.
+    queue_defaults: toml::Table,
+    is_training: bool,
 }
 
 /// A file with tenants, valid or not.
@@ -91,12 +99,6 @@ impl Saved<List> {
     }
 }
 
-impl Obstacles {
-    pub(super) fn are_absent(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
 impl Lists {
     /// The lists with which a router starts.
     ///
@@ -111,7 +113,25 @@ impl Lists {
             own: config.tenant.clone(),
             tenants_file: config.tenants_file.clone(),
             of_tenants_file: file.parsed?,
+            pools: config.pool.clone(),
+            queue: config.queue.clone(),
         })
+    }
+
+    /// Reads the pools' chat templates. One that has become unreadable keeps its text from `before`.
+    pub(super) fn read_templates(&mut self, before: &[PoolConfig]) {
+        for pool in self.pools.iter_mut().filter(|pool| !pool.chat_template.is_empty()) {
+            let path = Path::new(&pool.chat_template);
+            let text = path.is_file().then(|| read_template(path).ok()).flatten();
+            let known = || {
+                before
+                    .iter()
+                    .find(|old| old.chat_template == pool.chat_template)?
+                    .template_text
+                    .clone()
+            };
+            pool.template_text = text.map(Into::into).or_else(known);
+        }
     }
 
     pub(super) fn tenants(&self) -> impl Iterator<Item = &TenantConfig> {
@@ -130,9 +150,17 @@ impl OwnFile {
         let saved = path
             .is_file()
             .then(|| Saved::read(reader, &path, list::parse_configuration));
+        let written = saved.as_ref().map(|saved| list::queue_in(&saved.content));
+        let usual = toml::Table::try_from(QueueConfig::default()).unwrap_or_default();
+        let mut queue_defaults = toml::Table::try_from(&config.queue).unwrap_or_default();
+        queue_defaults.retain(|key, value| {
+            usual.get(key) != Some(&*value) && written.iter().flatten().any(|written| !written.contains_key(key))
+        });
         let at_start = saved.and_then(|saved| saved.parsed.ok());
         Self {
             path,
+            queue_defaults,
+            is_training: config.training.enabled,
             at_start: at_start.unwrap_or_else(|| config.clone()),
         }
     }
@@ -151,24 +179,37 @@ impl OwnFile {
             ..Obstacles::default()
         };
         if own.parsed.as_ref().is_ok_and(|config| !config.has_tenants()) && are_keys_required {
-            *lists = Lists::default();
+            lists.own.clear();
+            lists.tenants_file.clear();
+            lists.of_tenants_file = List::default();
             obstacles.restart = Some(Restart::NoTenants);
-            obstacles.tenants_differ = true;
+            obstacles.sections_differ = true;
             return obstacles;
         }
         let (Ok(config), Ok(list)) = (&own.parsed, &file.parsed) else {
             revoke(reader, lists, &own, &file, &path);
             return obstacles;
         };
-        let saved = Lists {
+        // Editors empty a file before they write it.
+        let (pools, queue) = match own.content.is_empty() {
+            true => (&lists.pools, &lists.queue),
+            false => (&config.pool, &config.queue),
+        };
+        let mut saved = Lists {
             own: config.tenant.clone(),
             tenants_file: path.clone(),
             of_tenants_file: list.clone(),
+            pools: pools.clone(),
+            queue: queue.clone(),
         };
-        obstacles.restart = changed_setting(&self.at_start, config).map(Restart::Setting);
+        saved.read_templates(&lists.pools);
+        let needs_restart = changed_setting(&self.at_start, config)
+            .or((self.is_training && config.has_tenants()).then_some("training.enabled"))
+            .map(Restart::Setting);
+        obstacles.restart = needs_restart.or_else(|| missing_file(&lists.pools, &saved.pools));
         if obstacles.restart.is_some() {
             revoke(reader, lists, &own, &file, &path);
-            obstacles.tenants_differ = *lists != saved;
+            obstacles.sections_differ = *lists != saved;
         } else {
             *lists = saved;
         }
@@ -189,13 +230,20 @@ impl OwnFile {
             };
         }
         Saved::read(reader, &self.path, |content| {
-            let config = list::parse_configuration(content)?;
+            let mut config = list::parse_configuration(content)?;
+            if let Some(written) = list::queue_in(content).filter(|_| !self.queue_defaults.is_empty()) {
+                let all = toml::Table::from_iter(self.queue_defaults.clone().into_iter().chain(written));
+                config.queue = all
+                    .try_into()
+                    .map_err(|error: toml::de::Error| error.message().to_owned())?;
+            }
             // Flags may complete a file that is invalid alone.
             for check in [Config::validate, Config::validate_sources] {
                 if check(&self.at_start).is_ok() {
                     check(&config).map_err(|error| error.to_string())?;
                 }
             }
+            config.validate_pools().map_err(|error| error.to_string())?;
             Ok(config)
         })
     }
@@ -228,19 +276,32 @@ fn revoke(reader: &mut FileReader, lists: &mut Lists, own: &Saved<Config>, file:
     }
 }
 
+/// The first new tokenizer or template that doesn't exist.
+fn missing_file(old: &[PoolConfig], new: &[PoolConfig]) -> Option<Restart> {
+    let is_known = |pool: &PoolConfig| {
+        let mut old = old.iter();
+        old.any(|old| old.tokenizer == pool.tokenizer && old.chat_template == pool.chat_template)
+    };
+    let mut added = new.iter().enumerate().filter(|(_, pool)| !is_known(pool));
+    let error = added.find_map(|(i, pool)| check_files(i, pool).err())?;
+    Some(Restart::Missing(error.to_string()))
+}
+
 /// A changed setting that needs a restart, and that decides with the tenants and aliases who is served.
 fn changed_setting(old: &Config, new: &Config) -> Option<&'static str> {
     fn engines(config: &Config) -> HashSet<[&str; 3]> {
         let engines = config.engine.iter();
         engines.map(|one| [&*one.url, &one.pool, &one.api_key_file]).collect()
     }
-    /// The other routers and the policies that use them, by pool.
-    fn other_routers(config: &Config) -> HashSet<(&str, &str, bool)> {
+    /// The other routers, and the policies that use them or end their key check, by pool.
+    fn other_routers(config: &Config) -> HashSet<(&str, &str, Option<bool>)> {
         let pools = config.pool.iter();
         let pools = pools.map(|pool| (&*pool.name, &*pool.pass_through_url, &pool.policy));
         let all = pools.chain([("", &*config.pass_through_url, &config.policy)]);
-        all.map(|(name, url, policy)| (name, url, policy == PASS_THROUGH))
-            .filter(|(_, url, passes)| *passes || !url.is_empty())
+        let decides =
+            |policy: &str| policy == PASS_THROUGH || (!policy.is_empty() && config.policy_decides_who_is_served());
+        all.filter(|(_, url, policy)| decides(policy) || !url.is_empty())
+            .map(|(name, url, policy)| (name, url, decides(policy).then(|| policy == PASS_THROUGH)))
             .collect()
     }
     let changes = [
@@ -263,6 +324,7 @@ fn changed_setting(old: &Config, new: &Config) -> Option<&'static str> {
             old.security.tls_client_ca_file != new.security.tls_client_ca_file,
         ),
         ("training.enabled", old.training.enabled != new.training.enabled),
+        ("follow", old.follow != new.follow),
         ("aliases_file", old.aliases_file != new.aliases_file),
         ("source_file", old.source_file != new.source_file),
     ];

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use cairn_net::security::Credentials;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::access::tenants::*;
+use crate::config::Config;
 use crate::headers::API_KEY;
+use crate::live::files::tests::Router;
 
 const TEAMS: usize = 4;
 /// The router's own file, and two files for `tenants_file`.
@@ -19,7 +21,7 @@ const SETTINGS: [&str; 3] = [
     "engine_api_key_file = 'engine.key'\n",
     "pass_through_url = 'http://other.invalid'\n",
 ];
-const FAULTS: [&str; 3] = ["[[pool", "[queue]\nenabeld = true", "[[pool]]\nname = ''"];
+const FAULTS: [&str; 3] = ["[[pool", "[picker]\nenabeld = true", "[[pool]]\nname = ''"];
 
 /// What the operator has saved.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +31,8 @@ struct Files {
     /// The file that `tenants_file` names; 0: none.
     tenants_file: usize,
     settings: [bool; SETTINGS.len()],
+    /// The queue's deadline, and the name of an alias.
+    deadline_ms: usize,
     /// A file, and its fault. A fault beyond the list is a missing file.
     fault: Option<(usize, usize)>,
 }
@@ -39,6 +43,7 @@ type Served = BTreeMap<usize, u32>;
 impl Files {
     fn edit(&mut self, random: &mut SmallRng) {
         let mut below = |end: usize| random.random_range(0..end);
+        self.deadline_ms = below(1_000_000);
         match below(10) {
             0..=2 => self.teams[below(TEAMS)] = Some(([0, self.tenants_file][below(2)], below(2), [1, 2][below(2)])),
             3 => self.teams[below(TEAMS)] = None,
@@ -67,6 +72,12 @@ impl Files {
                 if self.tenants_file > 0 {
                     writeln!(text, "tenants_file = {:?}", dir.join(FILES[self.tenants_file])).unwrap();
                 }
+                let ms = self.deadline_ms;
+                writeln!(
+                    text,
+                    "[queue]\ndeadline_ms = {ms}\n[[pool]]\nname = 'm'\naliases = ['{ms}']"
+                )
+                .unwrap();
             }
             for (team, section) in self.teams.iter().enumerate() {
                 if let Some((_, copy, weight)) = section.filter(|section| section.0 == at) {
@@ -96,15 +107,15 @@ fn key(team: usize) -> String {
     format!("4f9c2b7a1d3e5f60a8b1c7d2e9f3051{team}")
 }
 
-fn start(dir: &Path) -> Option<Tenants> {
+fn start(dir: &Path) -> Option<Router> {
     let path = dir.join(FILES[0]);
     let mut config: Config = toml::from_str(&std::fs::read_to_string(&path).unwrap()).ok()?;
     config.source_file = path.display().to_string();
     config.validate().ok()?;
-    Tenants::load(&config, &Credentials::default()).ok()
+    Router::start(config, &Credentials::default()).ok()
 }
 
-fn served(tenants: &Tenants) -> Served {
+fn served(tenants: &Router) -> Served {
     let weight = |team: usize| {
         let headers = http::HeaderMap::from_iter([(API_KEY, key(team).parse().unwrap())]);
         let (_, tenant) = tenants.salt(&headers, None).ok()?;
@@ -130,9 +141,17 @@ fn reload_equals_a_restart_or_keeps_the_tenants_and_says_why() {
         let (running, at_start) = (start(dir).unwrap(), files.settings);
         for _ in 0..8 {
             let before = served(&running);
+            let sections = || {
+                let sections = running.live.sections();
+                (
+                    sections.queue.deadline_ms.to_string(),
+                    Vec::from_iter(sections.aliases.keys().cloned()),
+                )
+            };
+            let sections_before = sections();
             (0..random.random_range(1..4)).for_each(|_| files.edit(random));
             files.save(dir);
-            let reloaded = running.files.as_ref().unwrap();
+            let reloaded = &running.source.0;
             reloaded.read_again();
             let (now, roster) = (served(&running), reloaded.current());
             let restarted = start(dir).as_ref().map(served);
@@ -141,11 +160,12 @@ fn reload_equals_a_restart_or_keeps_the_tenants_and_says_why() {
             if files.settings[1..] == at_start[1..] && restarted.as_ref().is_some_and(|served| !opens(served)) {
                 assert_eq!(Some(now), restarted, "{case}");
                 assert!(roster.tolerated.is_empty() && roster.warnings.is_empty(), "{case}");
-                assert!(!running.is_held.load(Ordering::Relaxed), "{case}");
+                let ms = files.deadline_ms.to_string();
+                assert_eq!(sections(), (ms.clone(), vec![ms]), "{case}");
                 applied += 1;
                 continue;
             }
-            assert!(running.is_held.load(Ordering::Relaxed), "{case}");
+            assert_eq!(sections(), sections_before, "{case}");
             assert!(
                 now.iter().all(|(team, weight)| before.get(team) == Some(weight)),
                 "{case}"

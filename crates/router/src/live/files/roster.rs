@@ -9,16 +9,9 @@ use std::sync::Arc;
 
 use cairn_net::security::{FileContent, Secret, SecretFile};
 use cairn_telemetry::ConfigWarning;
-use hmac::{Hmac, KeyInit, Mac};
-use sha2::{Digest, Sha256};
 
+use crate::access::tenants::{KEYS_MAX, Tenant, derived_secret, hash};
 use crate::config::TenantConfig;
-
-/// Maximum number of API keys of a tenant. A rotation needs two.
-pub(super) const KEYS_MAX: usize = 8;
-
-/// SHA-256 of an API key.
-pub(super) type KeyHash = [u8; 32];
 
 /// A tenant's section, and the content of the files named there.
 #[derive(Clone, PartialEq)]
@@ -29,18 +22,9 @@ pub(super) struct Section {
     pub secret: Option<FileContent>,
 }
 
-/// A tenant with at least one valid key.
-pub(super) struct Tenant {
-    pub config: Arc<TenantConfig>,
-    /// Compared in constant time with the key of a request.
-    pub keys: Vec<KeyHash>,
-    /// The key that salts are derived with.
-    pub secret: Vec<u8>,
-}
-
 /// The tenants in force.
 #[derive(Default)]
-pub(super) struct Roster {
+pub(crate) struct Roster {
     pub tenants: Vec<Tenant>,
     /// The files that are refused, each with the reason.
     pub problems: Vec<String>,
@@ -117,7 +101,7 @@ impl Roster {
         self.problems
             .extend(problem.map(|problem| section.problem(&config.api_key_file, &problem)));
         let secret = match config.secret_file.as_ref().zip(section.secret.as_ref()) {
-            None => hmac(keys.first()?, b"cairn tenant secret"),
+            None => derived_secret(keys.first()?),
             Some((_, Ok(secret))) => secret.clone(),
             Some((path, Err(problem))) => {
                 self.problems.push(section.problem(path, problem));
@@ -131,16 +115,6 @@ impl Roster {
             secret,
         })
     }
-}
-
-pub(super) fn hash(key: &[u8]) -> KeyHash {
-    Sha256::digest(key).into()
-}
-
-pub(super) fn hmac(secret: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(secret).expect("HMAC accepts keys of any length");
-    mac.update(text);
-    mac.finalize().into_bytes().to_vec()
 }
 
 #[cfg(test)]

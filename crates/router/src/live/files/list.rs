@@ -51,6 +51,13 @@ pub(super) fn parse_configuration(content: &[u8]) -> Result<Config, String> {
     parse(&config_text::decode(content)?)
 }
 
+/// The keys that a valid `content` sets under `[queue]`.
+pub(super) fn queue_in(content: &[u8]) -> Option<toml::Table> {
+    let mut all: toml::Table = config_text::decode(content).ok()?.parse().ok()?;
+    all.remove("queue")
+        .map_or(Some(toml::Table::new()), |queue| queue.try_into().ok())
+}
+
 /// All that may be the path of a key file in an invalid `content`. `None` if no line has `api_key_file`, unless
 /// the content is complete TOML with other settings, as after the deletion of the last tenant.
 pub(super) fn key_files_in(content: &[u8]) -> Option<HashSet<PathBuf>> {

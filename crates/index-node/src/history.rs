@@ -1,0 +1,102 @@
+//! Commits the changes of operators. Each leaves one log line on the leader, and one entry in the history.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use cairn_index::{Change, Command, Effect, FeatureLevel, Reply};
+use cairn_proto::{v1, with_author};
+use tonic::{Request, Status};
+
+use crate::node::Node;
+
+/// Routers that report the same change within this time report one change.
+const SAME_CHANGE_MS: u64 = 10_000;
+
+/// A change that happens now.
+pub(crate) fn change(author: &str, action: &str, detail: &str) -> Change {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Change {
+        at_ms: now.as_millis() as u64,
+        author: Change::plain(author),
+        action: Change::plain(action),
+        detail: Change::plain(detail),
+        version: 0,
+    }
+}
+
+/// Writes a change's log line.
+pub(crate) fn log(change: &Change) {
+    let Change {
+        author, action, detail, ..
+    } = change;
+    tracing::info!(author, action, detail, "an operator has changed the cluster");
+}
+
+impl Node {
+    /// Whether the cluster has the history and lasting drains. A new cluster doesn't wait for `feature_level_delay_s`, because it
+    /// has no release to return to.
+    pub(crate) async fn keeps_history(&self) -> Result<bool, Status> {
+        if self.feature_level() == FeatureLevel::FIRST {
+            self.raise_level_early().await?;
+        }
+        Ok(self.feature_level() >= FeatureLevel::OPERATIONS)
+    }
+
+    /// Commits a change. Returns whether the index has accepted it.
+    pub(crate) async fn operate(&self, change: Change, effect: Effect) -> Result<bool, Status> {
+        let command = Command::Operate {
+            change: change.clone(),
+            effect,
+        };
+        let is_done = self.commit(&command).await?.reply == Reply::Done;
+        if is_done {
+            log(&change);
+        }
+        Ok(is_done)
+    }
+
+    /// Lists a change that has happened outside of the index's state. This node must lead.
+    pub(crate) async fn record_as_leader(&self, change: Change) -> Result<(), Status> {
+        if !self.keeps_history().await? {
+            log(&change);
+            return Ok(());
+        }
+
+        let _one_at_a_time = self.changing.lock().await;
+        let is_repeated = self.consensus.read(|state| {
+            state.registry().history.iter().next_back().is_some_and(|last| {
+                (&last.author, &last.action, &last.detail) == (&change.author, &change.action, &change.detail)
+                    && change.at_ms < last.at_ms.saturating_add(SAME_CHANGE_MS)
+            })
+        });
+        if !is_repeated {
+            self.operate(change, Effect::None).await?;
+        }
+        Ok(())
+    }
+
+    /// Has the leader list a change. A leader that has just removed itself asks the remaining members.
+    pub(crate) async fn record(&self, change: Change) {
+        let leads = self.current_leadership().leads;
+        if leads && self.record_as_leader(change.clone()).await.is_ok() {
+            return;
+        }
+
+        let view = self.consensus.view();
+        for member in view.members.iter().filter(|member| member.id != view.node) {
+            let request = Request::new(v1::RecordRequest {
+                action: change.action.clone(),
+                detail: change.detail.clone(),
+            });
+            if let Ok(mut client) = self.peers.configure(&self.peers.address_of(&member.peer))
+                && client.record(with_author(request, &change.author)).await.is_ok()
+            {
+                return;
+            }
+        }
+        log(&change);
+        tracing::warn!(
+            action = change.action,
+            "no leader could be reached, so the history lacks this change"
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! Waits until the routers serve with a version, and says why one doesn't.
+//!
+//! Routers report their versions to the index, so the command needn't reach them. It asks only a router that the user has named,
+//! and that the index doesn't list at that address.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use bytes::Bytes;
+use cairn_index::Change;
+use cairn_proto::v1::{ConfigurationRequest, RouterStatus, RoutersRequest, Version};
+use futures::future::join_all;
+use http::Method;
+use serde::Serialize;
+
+use crate::inspect::IndexAccess;
+use crate::inspect::access::AccessArgs;
+
+/// Time between two questions to the index.
+const POLL: Duration = Duration::from_millis(50);
+/// A router tries a refused version again within this time.
+const RETRIED_WITHIN: Duration = Duration::from_secs(12);
+/// A router that runs reports to the index within this time.
+const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// The result for one router.
+#[derive(Serialize)]
+pub(super) struct Outcome {
+    /// Its address and host.
+    #[serde(rename = "router")]
+    pub place: String,
+    /// Why it isn't known to serve with the version.
+    pub problem: Option<String>,
+}
+
+/// How far a router has come.
+#[derive(Debug, PartialEq)]
+enum Phase {
+    Serves,
+    /// It may still follow. The text is the problem if it doesn't.
+    Pending(String),
+    Failed(String),
+}
+
+/// The routers of a cluster.
+pub(super) struct Rollout<'a> {
+    index: &'a IndexAccess,
+    access: &'a AccessArgs,
+    named: Vec<String>,
+}
+
+impl<'a> Rollout<'a> {
+    pub(super) fn new(index: &'a IndexAccess, access: &'a AccessArgs, named: &[String]) -> anyhow::Result<Self> {
+        let named = if named.is_empty() {
+            Vec::new()
+        } else {
+            access.routers(named)?
+        };
+        Ok(Self { index, access, named })
+    }
+
+    /// Whether a router has a later version than the index's `present` one.
+    pub(super) async fn has_router_beyond(&self, present: &Version) -> anyhow::Result<bool> {
+        let routers = self.listed().await?;
+        let mut states = routers.iter().filter_map(|router| router.state.as_ref());
+        Ok(states.any(|state| state.version_at_ms > present.at_ms))
+    }
+
+    /// Waits until each router serves with the version, or won't. Unless the version `is_new`, a refusal may be outdated.
+    pub(super) async fn wait(
+        &self,
+        version: &Version,
+        is_new: bool,
+        timeout: Duration,
+    ) -> anyhow::Result<Vec<Outcome>> {
+        let unknown = || {
+            format!(
+                "version {} is stored, but which routers serve with it is unknown",
+                version.number
+            )
+        };
+        let began = Instant::now();
+        let mut latest_at_ms = version.at_ms;
+        loop {
+            let listed = self.listed().await.with_context(unknown)?;
+            let states = listed.iter().filter_map(|router| router.state.as_ref());
+            if states.into_iter().any(|state| state.version_at_ms > latest_at_ms) {
+                latest_at_ms = self.present_at_ms().await.with_context(unknown)?;
+            }
+            let refusal_is_final = is_new || began.elapsed() > RETRIED_WITHIN;
+            let judge = |router| {
+                (
+                    place_of(router),
+                    phase_of(router, version.at_ms..=latest_at_ms, refusal_is_final),
+                )
+            };
+            let mut phases = Vec::from_iter(listed.iter().map(judge));
+
+            let is_late = began.elapsed() >= timeout;
+            if is_late || !phases.iter().any(|(_, phase)| matches!(phase, Phase::Pending(_))) {
+                let unlisted = self.unlisted(&listed).await;
+                if is_late || unlisted.is_empty() || began.elapsed() > REPORTED_WITHIN {
+                    phases.extend(unlisted);
+                    return Ok(phases.into_iter().map(outcome).collect());
+                }
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    async fn listed(&self) -> anyhow::Result<Vec<RouterStatus>> {
+        let call = self
+            .index
+            .call(|mut admin| async move { admin.routers(RoutersRequest {}).await });
+        Ok(call.await?.routers)
+    }
+
+    async fn present_at_ms(&self) -> anyhow::Result<u64> {
+        let request = ConfigurationRequest { version: 0 };
+        let call = self
+            .index
+            .call(|mut admin| async move { admin.configuration(request).await });
+        Ok(call.await?.version.unwrap_or_default().at_ms)
+    }
+
+    /// The named routers that the index doesn't know. A router may have several addresses, so each is asked for its name.
+    async fn unlisted(&self, listed: &[RouterStatus]) -> Vec<(String, Phase)> {
+        let ask = async |url: &String| {
+            let page = format!("{url}/cairn/routers");
+            let asked = self.access.request(Method::GET, &page, Bytes::new());
+            let problem = match tokio::time::timeout(REPORTED_WITHIN, asked).await {
+                Ok(Ok(page)) if listed.iter().any(|router| page["router"] == router.name) => return None,
+                Ok(Ok(_)) => {
+                    "doesn't report to this index; check its `index`, and that it reaches those nodes".to_owned()
+                }
+                Ok(Err(error)) => format!("doesn't report to this index, and doesn't answer ({error:#})"),
+                Err(_) => "doesn't report to this index, and doesn't answer in time".to_owned(),
+            };
+            Some((url.clone(), Phase::Failed(problem)))
+        };
+        let others = self
+            .named
+            .iter()
+            .filter(|url| listed.iter().all(|router| router.url != **url));
+        join_all(others.map(ask)).await.into_iter().flatten().collect()
+    }
+}
+
+fn outcome((place, phase): (String, Phase)) -> Outcome {
+    Outcome {
+        place: Change::plain(&place),
+        problem: match phase {
+            Phase::Serves => None,
+            Phase::Pending(problem) | Phase::Failed(problem) => Some(problem.replace(char::is_control, " ")),
+        },
+    }
+}
+
+fn place_of(router: &RouterStatus) -> String {
+    let address = if router.url.is_empty() {
+        &router.name
+    } else {
+        &router.url
+    };
+    match &router.state {
+        Some(state) => format!("{address} on {}", state.host),
+        None => address.clone(),
+    }
+}
+
+/// `times` reaches from the version's time to that of the index's latest version, which another apply may have made.
+fn phase_of(router: &RouterStatus, times: std::ops::RangeInclusive<u64>, refusal_is_final: bool) -> Phase {
+    let Some(state) = &router.state else {
+        return Phase::Failed("has an earlier release, which can't follow the cluster; upgrade it".into());
+    };
+    let own = match state.version {
+        0 => "no version".to_owned(),
+        number => format!("version {number}"),
+    };
+    if !state.follows_cluster {
+        Phase::Failed(
+            "follows its own file; set follow = \"cluster\" there, remove the sections, and restart it".into(),
+        )
+    } else if router.silent_ms > 0 {
+        Phase::Failed(format!(
+            "doesn't answer. It had {own} when it last reported, {} s ago. The index forgets it after ten minutes",
+            router.silent_ms / 1_000
+        ))
+    } else if state.version_at_ms > *times.end() {
+        Phase::Failed(format!(
+            "has {own} with a later time than the index's; correct the index nodes' clocks. If a clock was wrong before, delete \
+             configuration.json in the router's data_dir, and restart it"
+        ))
+    } else if times.contains(&state.version_at_ms) {
+        match state.refused_at_ms == 0 && !state.problem.is_empty() {
+            true => Phase::Failed(state.problem.clone()),
+            false => Phase::Serves,
+        }
+    } else if state.refused_at_ms >= *times.start() {
+        let problem = format!("keeps {own}: {}", state.problem);
+        if refusal_is_final {
+            Phase::Failed(problem)
+        } else {
+            Phase::Pending(problem)
+        }
+    } else {
+        Phase::Pending(format!(
+            "still has {own}; it may be loading a tokenizer, or have lost the index"
+        ))
+    }
+}

@@ -1,0 +1,93 @@
+//! Makes the content of a version from a file, or from a stored version.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, ensure};
+use cairn_cli::{config_file, settings};
+use cairn_proto::v1::{self, ConfigurationRequest};
+use cairn_router::document::{FleetConfig, Keys, Settings};
+use cairn_telemetry::{ConfigWarning, config_text};
+
+use super::explained;
+use crate::inspect::IndexAccess;
+
+/// What the index stores of a version.
+#[derive(Default, PartialEq)]
+pub(crate) struct Content {
+    pub settings: Settings,
+    pub keys: Keys,
+}
+
+/// A valid file.
+pub(super) struct File {
+    path: PathBuf,
+    written: toml::Table,
+    config: FleetConfig,
+}
+
+impl File {
+    /// Reads and validates the file, but none that it names.
+    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
+        let text = config_file::text(path)?;
+        // A failed generator leaves an empty file, which would delete all tenants.
+        ensure!(
+            !text.trim().is_empty(),
+            "{} is empty; for a configuration without any section, leave a comment",
+            path.display()
+        );
+        config_text::warnings(&text).into_iter().for_each(ConfigWarning::report);
+        let invalid = || format!("{} is invalid", path.display());
+        let config: FleetConfig = config_file::parse(&text, &settings::commented::<FleetConfig>())
+            .with_context(|| format!("{}; it takes the sections [[tenant]], [[pool]] and [queue]", invalid()))?;
+        config.validate().with_context(invalid)?;
+        Ok(Self {
+            path: path.to_owned(),
+            written: text.parse()?,
+            config,
+        })
+    }
+
+    /// Reads the keys and the templates. Tenants keep their secrets from `before`.
+    pub(super) fn content(&self, before: &Keys) -> anyhow::Result<Content> {
+        let directory = self.path.parent().unwrap_or(Path::new(""));
+        Ok(Content {
+            settings: Settings::read(&self.written, &self.config, directory)?,
+            keys: Keys::read(&self.config.tenant, directory, before).map_err(anyhow::Error::msg)?,
+        })
+    }
+}
+
+impl Content {
+    /// A stored version; the number 0 stands for the present one. Only that has keys. A cluster without versions has empty content.
+    pub(crate) async fn fetch(index: &IndexAccess, version: u64) -> anyhow::Result<(Option<v1::Version>, Self)> {
+        let call = index.call(|mut admin| async move {
+            admin
+                .configuration(ConfigurationRequest { version })
+                .await
+                .map_err(explained)
+        });
+        let reply = call.await?;
+        let Some(found) = reply.version else {
+            return Ok((None, Self::default()));
+        };
+        let unreadable = |problem| anyhow!("cannot read version {}: {problem}", found.number);
+        let content = Self {
+            settings: Settings::decode(&reply.settings).map_err(unreadable)?,
+            keys: match reply.keys.is_empty() {
+                true => Keys::default(),
+                false => Keys::decode(&reply.keys).map_err(unreadable)?,
+            },
+        };
+        Ok((Some(found), content))
+    }
+
+    /// These settings with the keys of the `present` version.
+    pub(super) fn with_keys_of(self, present: &Self) -> anyhow::Result<Self> {
+        let config = self.settings.config();
+        let config = config.map_err(|problem| anyhow!("that version is no longer valid: {problem}"))?;
+        Ok(Self {
+            keys: present.keys.kept_for(&config.tenant),
+            settings: self.settings,
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! `cairn history`: lists the changes that operators have made, and shows a version of the cluster's configuration.
+
+use anyhow::Context;
+use cairn_cli::{block_on, output};
+use cairn_proto::v1::{Change, HistoryRequest, Version};
+use chrono::{DateTime, SecondsFormat};
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::apply::{Content, explained};
+use crate::inspect::IndexAccess;
+
+/// Arguments of `cairn history`.
+#[derive(Args, Debug)]
+pub struct HistoryArgs {
+    /// Print a version of the configuration as TOML, without its keys [default: the present one].
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
+    show: Option<Option<u64>>,
+    #[command(flatten)]
+    access: IndexAccess,
+    /// Print JSON. With --show, it also has the chat templates.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
+    match args.show {
+        Some(version) => show(args, version.unwrap_or_default()),
+        None => list(args),
+    }
+}
+
+/// A version with its author and time, such as `7 (ann@desk, 2027-01-05T09:30:00Z)`.
+pub(crate) fn made_by(version: &Version) -> String {
+    format!(
+        "{} ({}, {})",
+        version.number,
+        author(&version.author),
+        time(version.at_ms)
+    )
+}
+
+fn author(name: &str) -> &str {
+    if name.is_empty() { "unknown" } else { name }
+}
+
+fn time(at_ms: u64) -> String {
+    let time = i64::try_from(at_ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true)
+}
+
+fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
+    let (version, Content { settings, .. }) = block_on(Content::fetch(&args.access, number))?;
+    let version = version.context("the cluster has no configuration yet; `cairn apply FILE` stores one")?;
+    if args.json {
+        let page = json!({"version": version.number, "author": version.author, "time": time(version.at_ms),
+            "sections": settings.sections, "templates": settings.templates});
+        output::line(page.to_string());
+    } else {
+        let text = toml::to_string(&settings.sections)?;
+        output::line(format!("# version {}\n{}", made_by(&version), text.trim_end()));
+    }
+    Ok(())
+}
+
+fn list(args: &HistoryArgs) -> anyhow::Result<()> {
+    let call = (args.access).call(|mut admin| async move { admin.history(HistoryRequest {}).await.map_err(explained) });
+    let changes = block_on(call)?.changes;
+    if args.json {
+        let one = |change: &Change| {
+            json!({"time": time(change.at_ms), "author": change.author, "action": change.action, "detail": change.detail,
+                "version": (change.version > 0).then_some(change.version), "is_kept": change.is_kept})
+        };
+        output::line(json!({"changes": changes.iter().map(one).collect::<Value>()}).to_string());
+    } else if changes.is_empty() {
+        output::line("the index lists no change");
+    } else {
+        let mut rows = vec![
+            ["TIME", "AUTHOR", "COMMAND", "VERSION", "CHANGE"]
+                .map(String::from)
+                .to_vec(),
+        ];
+        rows.extend(changes.into_iter().map(|change| {
+            let version = match change.version {
+                0 => "-".to_owned(),
+                number if change.is_kept => number.to_string(),
+                number => format!("{number} (dropped)"),
+            };
+            let author = author(&change.author).to_owned();
+            vec![time(change.at_ms), author, change.action, version, change.detail]
+        }));
+        output::table(&rows);
+    }
+    Ok(())
+}

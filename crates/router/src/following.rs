@@ -1,0 +1,259 @@
+//! The source `cluster`: takes each version of the cluster's configuration from the view.
+//!
+//! The router serves nobody until it has a version, and never returns to an older one (INV-19). A version that it can't use still
+//! revokes keys.
+
+mod kept;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_index::{Sealed, Stamp};
+use cairn_routing::ViewState;
+
+use crate::access::tenants::Clients;
+use crate::config::{Config, PoolConfig};
+use crate::live::document::{Keys, Settings};
+use crate::live::{Live, Progress, Update, aliases_in};
+use crate::model_files::hub::Hub;
+use crate::operator::{Operator, findings};
+use crate::tokenize::find;
+pub(crate) use kept::Kept;
+
+/// How long a starting router waits for the index, before it serves with the version on its disk. That may have revoked keys.
+const INDEX_WAIT: Duration = Duration::from_secs(3);
+/// Time after which a refused version is tried again. An operator may have copied the tokenizer meanwhile.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The present version in the view.
+struct Offer {
+    cluster: String,
+    stamp: Stamp,
+    settings: Sealed,
+    keys: Sealed,
+}
+
+struct Follower {
+    operator: Arc<Operator>,
+    live: Arc<Live>,
+    hub: Arc<Hub>,
+    kept: Option<Arc<Kept>>,
+}
+
+/// Follows the cluster for as long as the router runs. `kept` is the version of its previous run.
+pub(crate) async fn run(operator: Arc<Operator>, kept: Option<Kept>) {
+    let view = Arc::clone(operator.cluster.view());
+    let mut follower = Follower {
+        live: Arc::clone(&operator.cluster.live),
+        hub: Arc::new(Hub::new(&operator.config, |name| std::env::var(name).ok())),
+        kept: kept.map(Arc::new),
+        operator: Arc::clone(&operator),
+    };
+    let is_current = async {
+        while view.state() != ViewState::Current {
+            view.configuration_changed().await;
+        }
+    };
+    let _ = tokio::time::timeout(INDEX_WAIT, is_current).await;
+
+    loop {
+        if let Some(offer) = follower.offer() {
+            follower.take(offer).await;
+        } else {
+            follower.serve_kept().await;
+        }
+        // A later version may have arrived meanwhile.
+        let refused = follower.live.progress.lock().refused;
+        if follower.offer().is_none_or(|offer| Some(offer.stamp) == refused) {
+            let _ = tokio::time::timeout(RETRY_INTERVAL, view.configuration_changed()).await;
+        }
+    }
+}
+
+impl Follower {
+    /// The version to take next.
+    fn offer(&self) -> Option<Offer> {
+        let view = self.operator.cluster.view();
+        let index = view.index();
+        let registry = index.registry();
+        let (version, keys) = registry.configurations.present()?;
+        let is_next = match self.kept.as_ref().filter(|kept| kept.cluster == registry.cluster) {
+            Some(kept) => version.stamp.supersedes(kept.stamp()),
+            // A node without a quorum may lack revocations.
+            None => view.state() == ViewState::Current,
+        };
+        is_next.then(|| Offer {
+            cluster: registry.cluster.clone(),
+            stamp: version.stamp,
+            settings: version.settings.clone(),
+            keys: keys.clone(),
+        })
+    }
+
+    async fn take(&mut self, offer: Offer) {
+        let stamp = offer.stamp;
+        let decode = move || {
+            (
+                Settings::decode(offer.settings.bytes()),
+                Keys::decode(offer.keys.bytes()),
+            )
+        };
+        let (settings, keys) = blocking(decode).await;
+        let next = keys
+            .clone()
+            .and_then(|keys| Kept::new(offer.cluster, stamp, settings?, keys));
+        let next = next.and_then(|next| check_against_host(&self.live.host, &next.config.pool).map(|()| next));
+
+        let unloaded = next
+            .as_ref()
+            .map_or_else(|_| Vec::new(), |next| self.unloaded(&next.config.pool));
+        if next.is_err() || !unloaded.is_empty() {
+            self.revoke(keys.ok()).await;
+        }
+        let checked = tokio::select! {
+            checked = check_tokenizers(unloaded, &self.hub) => checked,
+            // A download must not hold up the next revocation.
+            () = self.replaced(stamp) => return,
+        };
+
+        match checked.and(next) {
+            Ok(next) => {
+                tracing::info!(
+                    version = stamp.number,
+                    "taking a version of the cluster's configuration"
+                );
+                self.keep(next).await;
+            }
+            Err(problem) => self.refuse(stamp, problem),
+        }
+    }
+
+    /// Waits until the view has another version.
+    async fn replaced(&self, stamp: Stamp) {
+        while self.offer().is_none_or(|offer| offer.stamp == stamp) {
+            self.operator.cluster.view().configuration_changed().await;
+        }
+    }
+
+    /// The sections with a tokenizer that this host hasn't loaded in that way.
+    fn unloaded(&self, pools: &[PoolConfig]) -> Vec<PoolConfig> {
+        let known = self.kept.iter().flat_map(|kept| &kept.config.pool);
+        let is_new =
+            |pool: &&PoolConfig| !pool.tokenizer.is_empty() && !known.clone().any(|old| old.tokenizes_like(pool));
+        pools.iter().filter(is_new).cloned().collect()
+    }
+
+    /// Stays at the kept version, without the keys that a later one lacks.
+    async fn revoke(&mut self, later: Option<Keys>) {
+        let Some(kept) = &self.kept else { return };
+        let mut rest = Kept::clone(kept);
+        later.inspect(|later| rest.keys.revoke_by(later));
+        if rest.keys == kept.keys {
+            self.serve_kept().await;
+        } else {
+            self.keep(rest).await;
+        }
+    }
+
+    fn refuse(&self, stamp: Stamp, problem: String) {
+        let mut progress = self.live.progress.lock();
+        if progress.refused != Some(stamp) {
+            tracing::error!(
+                version = stamp.number,
+                problem,
+                "can't use a version of the cluster's configuration"
+            );
+        }
+        progress.refused = Some(stamp);
+        progress.problem = Some(problem);
+        drop(progress);
+        self.report();
+    }
+
+    /// Saves a version first, so that a crash can't return the router to an older one.
+    async fn keep(&mut self, next: Kept) {
+        let (next, host) = (Arc::new(next), Arc::clone(&self.live.host));
+        self.kept = Some(Arc::clone(&next));
+        let saved = blocking(move || next.save(&host.data_dir)).await;
+        if let Err(problem) = &saved {
+            tracing::error!(problem, "can't keep the cluster's configuration for a restart");
+        }
+        self.serve(saved.err()).await;
+    }
+
+    /// Starts to serve with the version of the previous run.
+    async fn serve_kept(&self) {
+        if self.live.tenants.clients() == Clients::Unknown {
+            self.serve(None).await;
+        }
+    }
+
+    async fn serve(&self, problem: Option<String>) {
+        let Some(kept) = self.kept.clone() else { return };
+        let (live, stamp) = (Arc::clone(&self.live), kept.stamp());
+        let marked = blocking(move || put(&live, &kept)).await;
+        self.operator.cluster.rebuilt().await;
+        *self.live.progress.lock() = Progress {
+            stamp,
+            refused: None,
+            problem: problem.or(marked.err()),
+        };
+        self.report();
+    }
+
+    fn report(&self) {
+        self.operator.load_sync.send_notes(findings::notes(&self.operator));
+    }
+}
+
+/// Puts a version into force. No version opens a router that was closed.
+///
+/// # Errors
+/// The router can't record that it has tenants.
+fn put(live: &Live, kept: &Kept) -> Result<(), String> {
+    let (host, config) = (&live.host, &kept.config);
+    let has_had_tenants = !config.tenant.is_empty()
+        || live.tenants.clients() == Clients::Tenants
+        || (kept.keys.had_tenants && !host.open)
+        || live.mark.keeps_closed();
+    let marked = if has_had_tenants { live.mark.record() } else { Ok(()) };
+    let is_closed = has_had_tenants || host.is_exposed();
+    live.put(Update {
+        clients: if is_closed { Clients::Tenants } else { Clients::Any },
+        tenants: kept.keys.tenants_of(&config.tenant),
+        pools: [&host.pool[..], &config.pool].concat(),
+        aliases: aliases_in(&config.pool),
+        queue: config.queue.clone(),
+    });
+    marked
+}
+
+fn check_against_host(host: &Config, pools: &[PoolConfig]) -> Result<(), String> {
+    match pools.iter().find(|pool| !pool.policy.is_empty()) {
+        Some(pool) if host.policy_decides_who_is_served() => Err(format!(
+            "[[pool]] {} sets a policy, which could end the key check of the router at pass_through_url. Use `cairn policy` \
+             instead, or set pass_through_checks_keys in this router's file",
+            pool.name
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+async fn check_tokenizers(pools: Vec<PoolConfig>, hub: &Arc<Hub>) -> Result<(), String> {
+    for pool in pools {
+        let place = format!("[[pool]] {}: can't load the tokenizer {}", pool.name, pool.tokenizer);
+        let checked = find::check(pool, Arc::clone(hub)).await;
+        checked.map_err(|problem| format!("{place}: {problem}"))?;
+    }
+    Ok(())
+}
+
+/// Thousands of tenants take too long for the threads that also read the feed.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}

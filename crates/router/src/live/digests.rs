@@ -1,0 +1,87 @@
+//! Digests of a router's settings, by which `cairn doctor` finds routers that differ.
+//!
+//! They leave out what belongs to a host, such as paths, and the order of sections. They also leave out default values, so that
+//! routers of two releases agree.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::AliasMap;
+use crate::access::tenants::{Clients, Tenant, hash};
+use crate::config::{Config, PoolConfig, QueueConfig, TenantConfig};
+
+/// One digest for each kind of section.
+#[derive(Clone, Default, PartialEq, Debug, Serialize)]
+pub(crate) struct Digests {
+    tenants: String,
+    pools: String,
+    queue: String,
+}
+
+impl Digests {
+    pub(super) fn of((clients, tenants): (Clients, &[Tenant]), config: &Config, aliases: &AliasMap) -> Self {
+        let usual_tenant = json!(TenantConfig::new("", "".into()));
+        let of_tenant = |tenant: &Tenant| {
+            let mut section = TenantConfig {
+                api_key_file: "".into(),
+                secret_file: None,
+                ..TenantConfig::clone(&tenant.config)
+            };
+            section.models.iter_mut().for_each(|models| models.sort());
+            let mut keys = Vec::from_iter(tenant.keys.iter().map(hex::encode));
+            keys.sort();
+            keys.dedup();
+            json!([
+                without(json!(section), &usual_tenant),
+                keys,
+                hex::encode(&tenant.secret)
+            ])
+            .to_string()
+        };
+
+        let usual_pool = json!(PoolConfig::default());
+        let of_pool = |pool: &PoolConfig| {
+            let section = PoolConfig {
+                aliases: Vec::new(),
+                tokenizer: String::new(),
+                pass_through_url: String::new(),
+                chat_template: pool.template_text.as_deref().unwrap_or_default().to_owned(),
+                ..pool.clone()
+            };
+            let section = without(json!(section), &usual_pool);
+            // A name alone sets nothing.
+            section
+                .as_object()
+                .is_some_and(|keys| keys.len() > 1)
+                .then(|| section.to_string())
+        };
+
+        let queue = without(json!(config.queue), &json!(QueueConfig::default()));
+        Self {
+            tenants: digest(tenants.iter().map(of_tenant).chain([format!("{clients:?}")])),
+            pools: digest(
+                config
+                    .pool
+                    .iter()
+                    .filter_map(of_pool)
+                    .chain([json!(aliases).to_string()]),
+            ),
+            queue: digest([queue.to_string()].into_iter()),
+        }
+    }
+}
+
+/// The members of `section` that differ from the `usual` ones, in the order of their names.
+fn without(mut section: Value, usual: &Value) -> Value {
+    if let Some(members) = section.as_object_mut() {
+        members.retain(|key, value| usual[key] != *value);
+    }
+    section.sort_all_objects();
+    section
+}
+
+fn digest(parts: impl Iterator<Item = String>) -> String {
+    let mut parts = Vec::from_iter(parts);
+    parts.sort();
+    hex::encode(&hash(parts.join("\n").as_bytes())[..8])
+}

@@ -1,0 +1,89 @@
+//! Reports which configuration a router serves with, and finds a router that doesn't have the cluster's.
+
+use cairn_checks::Check;
+use cairn_checks::thresholds::VIEW_AGE_MS_MAX;
+use cairn_proto::v1::RouterState;
+use cairn_routing::ViewState;
+use serde_json::{Value, json};
+
+use super::list::{ERROR, Findings};
+use crate::access::tenants::Clients;
+use crate::config::Follow;
+use crate::operator::Operator;
+
+/// The router's state, for the index.
+pub(super) fn state(operator: &Operator) -> RouterState {
+    let progress = operator.cluster.live.progress.lock().clone();
+    RouterState {
+        host: operator.host.clone(),
+        release: cairn_telemetry::RELEASE.to_owned(),
+        follows_cluster: operator.config.follow == Follow::Cluster,
+        version: progress.stamp.number,
+        version_at_ms: progress.stamp.at_ms,
+        refused_at_ms: progress.refused.unwrap_or_default().at_ms,
+        problem: progress.problem.unwrap_or_default(),
+        is_stopping: operator.admission.is_draining(),
+    }
+}
+
+/// The same for operators' pages, with the digests.
+pub(crate) fn to_json(operator: &Operator) -> Value {
+    let live = &operator.cluster.live;
+    let stamp = Some(live.progress.lock().stamp).filter(|stamp| stamp.number > 0);
+    json!({
+        "follow": operator.config.follow,
+        "version": stamp.map(|stamp| stamp.number),
+        "applied_at_ms": stamp.map(|stamp| stamp.at_ms),
+        "needs_key": live.tenants.are_required(),
+        "tenants": live.tenants.all().len(),
+        "digests": live.sections().digests,
+    })
+}
+
+pub(super) fn check(operator: &Operator, findings: &mut Findings) {
+    if operator.config.follow != Follow::Cluster {
+        return;
+    }
+    let (live, view) = (&operator.cluster.live, operator.cluster.view());
+    let progress = live.progress.lock().clone();
+    let own = progress.stamp.number;
+    let present = view
+        .index()
+        .registry()
+        .configurations
+        .present()
+        .map(|(version, _)| version.stamp);
+    let is_current = view.state() == ViewState::Current;
+    let mut add = |problem: String, change| findings.add(ERROR, Check::ClusterConfiguration, problem, change);
+
+    match (progress.refused, progress.problem) {
+        (Some(refused), Some(problem)) => add(
+            format!("the router can't use version {}: {problem}", refused.number),
+            "correct that on its host, or apply another version",
+        ),
+        (None, Some(problem)) => add(problem, "give the router a data_dir that it can write to"),
+        (_, None) => {}
+    }
+    if view.age_ms() > VIEW_AGE_MS_MAX {
+        let problem = match own {
+            0 => {
+                "the router has no configuration, and no contact to the index, so it answers with status 503".to_owned()
+            }
+            _ => format!("the router has lost the index, so it stays at version {own} and misses revoked keys"),
+        };
+        add(
+            problem,
+            "let it reach a majority of the index nodes, or take it out of service",
+        );
+    } else if is_current && present.is_none() && live.tenants.clients() == Clients::Unknown && own == 0 {
+        let problem = "the router follows the cluster, which has no configuration yet, so it answers with status 503";
+        add(problem.into(), "run `cairn apply FILE`");
+    } else if is_current && progress.stamp.supersedes(present.unwrap_or_default()) {
+        add(
+            format!(
+                "the index lacks the router's version {own}, as after a restore, so a new router may accept revoked keys"
+            ),
+            "run `cairn apply FILE` with the latest file",
+        );
+    }
+}
