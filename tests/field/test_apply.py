@@ -130,6 +130,10 @@ def test_two_operators_do_not_overwrite_each_other_unnoticed(cluster):
 
 
 def test_validation_needs_no_cluster_and_no_keys(today):
+    # In a network of its own, the command can't find somebody else's index at the default address.
+    isolated = ["unshare", "--user", "--net"]
+    if subprocess.run([*isolated, "true"], check=False).returncode != 0:
+        pytest.skip("needs user namespaces")
     file = today.folder / "fleet.toml"
     valid = toml({"tenant": [{"name": "a", "api_key_file": "/etc/cairn/a.key"}]})
     for text, fault in [
@@ -140,9 +144,7 @@ def test_validation_needs_no_cluster_and_no_keys(today):
         ("", "empty"),
     ]:
         file.write_text(text.replace("\n", "\r\n"), "utf-16" if text else "utf-8")
-        # In a network of its own, the command can't find somebody else's index at the default address.
-        command = ["unshare", "--user", "--net", today.program, "apply", file, "--dry-run"]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        done = subprocess.run([*isolated, today.program, "apply", file, "--dry-run"], capture_output=True, text=True, check=False)
         assert (done.returncode, (fault or "No cluster") in done.stderr) == (int(bool(fault)), True), done
 
 
@@ -235,7 +237,7 @@ def test_slos_classes_and_weights_change_under_load(today, cluster, source):
         cluster.apply(tenant=[a])
     else:
         router = today.router([cluster.engine], tenant=[a])
-    seen, done = Counter(), threading.Event()
+    seen, done = Counter(statuses(router, key)), threading.Event()
 
     def send():
         while not done.is_set():

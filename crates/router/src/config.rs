@@ -1,14 +1,14 @@
 //! The router's configuration: fields, defaults and validation.
 
 pub(crate) mod access;
-mod follow;
+pub(crate) mod follow;
 pub(crate) mod for_training;
 mod picker;
 mod pool;
 mod queue;
 mod training;
 pub(crate) mod validate;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::path::PathBuf;
 
@@ -19,7 +19,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads;
-pub use follow::Follow;
 pub use picker::{PickerConfig, PickerTls};
 pub use pool::{IgnoredSalt, PASS_THROUGH, PoolConfig};
 pub(crate) use pool::{read_template, routing_policy};
@@ -173,6 +172,17 @@ pub struct Config {
     pub security: cairn_net::security::Security,
     /// Logs and traces.
     pub telemetry: TelemetryConfig,
+}
+
+/// The source of the tenants, pools and queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Follow {
+    /// The router's own file.
+    #[default]
+    File,
+    /// The version that `cairn apply` has stored in the index.
+    Cluster,
 }
 
 /// An engine under `[[engine]]`.

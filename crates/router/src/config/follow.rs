@@ -1,19 +1,6 @@
-//! Where a router's tenants, pools and queue come from, and what its own file may then have.
+//! What the file of a router that follows the cluster may have.
 
-use serde::{Deserialize, Serialize};
-
-use super::{Config, ConfigError, PASS_THROUGH, PoolConfig, QueueConfig};
-
-/// The source of the tenants, pools and queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Follow {
-    /// The router's own file.
-    #[default]
-    File,
-    /// The version that `cairn apply` has stored in the index.
-    Cluster,
-}
+use super::{Config, ConfigError, Follow, PASS_THROUGH, PoolConfig, QueueConfig};
 
 impl Config {
     /// A router has one source at a time.

@@ -6,7 +6,8 @@ use std::path::Path;
 use cairn_index::Stamp;
 use serde::{Deserialize, Serialize};
 
-use crate::live::document::{FleetConfig, Keys, Settings, decode};
+use crate::live::document::stored::{FORMAT, decode, encode};
+use crate::live::document::{FleetConfig, Keys, Settings};
 
 /// Name of the file in the data directory.
 const FILE: &str = "configuration.json";
@@ -32,7 +33,7 @@ impl Kept {
     /// The settings are invalid.
     pub(super) fn new(cluster: String, stamp: Stamp, settings: Settings, keys: Keys) -> Result<Self, String> {
         Ok(Self {
-            format: 1,
+            format: FORMAT,
             cluster,
             version: stamp.number,
             at_ms: stamp.at_ms,
@@ -74,7 +75,7 @@ impl Kept {
     /// The file can't be written. The previous one is then removed if possible, because it may have revoked keys.
     pub(super) fn save(&self, data_dir: &str) -> Result<(), String> {
         let path = Path::new(data_dir).join(FILE);
-        let bytes = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+        let bytes = encode(self);
         cairn_net::own_file::replace_privately(&path, &[&bytes]).map_err(|error| {
             let fate = match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => "an older version",

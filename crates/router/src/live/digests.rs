@@ -3,10 +3,11 @@
 //! They leave out what belongs to a host, such as paths, and the order of sections. They also leave out default values, so that
 //! routers of two releases agree.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::AliasMap;
 use crate::access::tenants::{Clients, Tenant, hash};
 use crate::config::{Config, PoolConfig, QueueConfig, TenantConfig};
 
@@ -19,7 +20,11 @@ pub(crate) struct Digests {
 }
 
 impl Digests {
-    pub(super) fn of((clients, tenants): (Clients, &[Tenant]), config: &Config, aliases: &AliasMap) -> Self {
+    pub(super) fn of(
+        (clients, tenants): (Clients, &[Tenant]),
+        config: &Config,
+        aliases: &BTreeMap<String, String>,
+    ) -> Self {
         let usual_tenant = json!(TenantConfig::new("", "".into()));
         let of_tenant = |tenant: &Tenant| {
             let mut section = TenantConfig {

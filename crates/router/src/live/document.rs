@@ -1,21 +1,19 @@
 //! The cluster's configuration: the file of `cairn apply`, and the two documents that the index stores of it.
 
 mod keys;
+pub(crate) mod stored;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 
 use cairn_tokens::{LoadOptions, ModelTokens};
 use schemars::JsonSchema;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::config::{Config, ConfigError, PoolConfig, QueueConfig, TenantConfig, read_template};
 pub use keys::Keys;
-
-/// Version of both documents.
-const FORMAT: u32 = 1;
+use stored::{FORMAT, decode, encode};
 
 /// The tenants, pools and queue of all routers that follow the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -172,25 +170,6 @@ impl Settings {
             pool.template_text = Some(text.ok_or("a chat template is missing")?.as_str().into());
         }
         Ok(config)
-    }
-}
-
-fn encode(document: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(document).expect("all keys of the documents are texts")
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    #[derive(Deserialize)]
-    struct Head {
-        format: u32,
-    }
-    // The library's own text may quote a secret.
-    let damaged = |error: serde_json::Error| format!("it is damaged at byte {}", error.column());
-    match serde_json::from_slice::<Head>(bytes).map_err(damaged)?.format {
-        FORMAT => serde_json::from_slice(bytes).map_err(damaged),
-        found => Err(format!(
-            "it has the format {found}, and this release reads {FORMAT}; upgrade this program"
-        )),
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cairn_net::security::{Secret, SecretFile};
 use serde::{Deserialize, Serialize};
 
-use super::{FORMAT, decode, encode};
+use super::stored::{FORMAT, decode, encode};
 use crate::access::key_file;
 use crate::access::tenants::{KEYS_MAX, KeyHash, Tenant, derived_secret, hash};
 use crate::config::TenantConfig;
