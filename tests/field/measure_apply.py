@@ -106,7 +106,7 @@ def instructions(bed: Testbed, count: int) -> float:
         finally:
             process.kill()
     dumps = [file.read_text(errors="replace") for file in bed.folder.glob("counts.*")]
-    [of_requests] = [dump for dump in dumps if "dispatch" in dump]
+    [of_requests] = [dump for dump in dumps if "front::dispatch" in dump]
     return int(re.findall(r"(?m)^totals: (\d+)", of_requests)[0]) / REQUESTS
 
 

@@ -289,6 +289,13 @@ def test_router_of_the_last_release_holds_apply_back(today, released):
     wait_until("apply works", lambda: cluster.try_apply({}).returncode == 0, pause=0.5)
 
 
+def test_index_node_of_the_last_release_holds_apply_back(today, released):
+    cluster = Cluster(released)
+    cluster.bed = today
+    done = cluster.try_apply({})
+    assert done.returncode == 1 and f"upgrade node 1 at {cluster.index}" in done.stderr, done
+
+
 def test_doctor_compares_contents_and_not_paths(today, cluster):
     (a, _), (b, _) = tenant(today, "a"), tenant(today, "b")
     sections = {"tenant": [a, b], "pool": [{"name": "m", "aliases": ["x"]}], "queue": {"target_ttft_ms": 5_000}}

@@ -5,10 +5,6 @@ use cairn_blocks::ClusterSeed;
 use crate::{Batch, Change, Effect, FeatureLevel, HolderId, Incarnation, Sealed, Seq, SourceId, SourceSpec, WorkerId};
 
 /// A command in the replicated log.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "registrations are rare, and commands are not stored in large collections"
-)]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     /// Sets the name and the seed of the cluster. Only the first such command has an effect.

@@ -208,18 +208,13 @@ async fn store(
 }
 
 /// An index node's error, in the words of this command.
-pub(crate) fn explained(status: tonic::Status) -> tonic::Status {
-    let message = match status.code() {
-        tonic::Code::Unimplemented => {
-            "an index node has an earlier release; upgrade all index nodes and routers. `cairn status` names those that hold the feature \
-             level back"
-        }
-        tonic::Code::PermissionDenied => {
-            "only the cluster token may change the configuration; name its file with --token-file"
-        }
-        _ => return status,
-    };
-    tonic::Status::new(status.code(), message)
+fn explained(status: tonic::Status) -> tonic::Status {
+    match status.code() {
+        tonic::Code::PermissionDenied => tonic::Status::permission_denied(
+            "only the cluster token may change the configuration; name its file with --token-file",
+        ),
+        _ => status,
+    }
 }
 
 fn print_changes(present: Option<&v1::Version>, changes: &[String]) {

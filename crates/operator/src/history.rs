@@ -7,7 +7,7 @@ use chrono::{DateTime, SecondsFormat};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::apply::{Content, explained};
+use crate::apply::Content;
 use crate::inspect::IndexAccess;
 
 /// Arguments of `cairn history`.
@@ -65,7 +65,7 @@ fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
 }
 
 fn list(args: &HistoryArgs) -> anyhow::Result<()> {
-    let call = (args.access).call(|mut admin| async move { admin.history(HistoryRequest {}).await.map_err(explained) });
+    let call = (args.access).call_of_level_3(|mut admin| async move { admin.history(HistoryRequest {}).await });
     let changes = block_on(call)?.changes;
     if args.json {
         let one = |change: &Change| {

@@ -213,7 +213,7 @@ impl Follower {
 fn put(live: &Live, kept: &Kept) -> Result<(), String> {
     let (host, config) = (&live.host, &kept.config);
     let has_had_tenants = !config.tenant.is_empty()
-        || live.tenants.clients() == Clients::Tenants
+        || (live.tenants.clients() == Clients::Tenants && !host.is_exposed())
         || (kept.keys.had_tenants && !host.open)
         || live.mark.keeps_closed();
     let marked = if has_had_tenants { live.mark.record() } else { Ok(()) };

@@ -8,7 +8,6 @@ use cairn_proto::v1::{self, ConfigurationRequest};
 use cairn_router::document::{FleetConfig, Keys, Settings};
 use cairn_telemetry::{ConfigWarning, config_text};
 
-use super::explained;
 use crate::inspect::IndexAccess;
 
 /// What the index stores of a version.
@@ -60,13 +59,8 @@ impl File {
 impl Content {
     /// A stored version; the number 0 stands for the present one. Only that has keys. A cluster without versions has empty content.
     pub(crate) async fn fetch(index: &IndexAccess, version: u64) -> anyhow::Result<(Option<v1::Version>, Self)> {
-        let call = index.call(|mut admin| async move {
-            admin
-                .configuration(ConfigurationRequest { version })
-                .await
-                .map_err(explained)
-        });
-        let reply = call.await?;
+        let request = ConfigurationRequest { version };
+        let reply = (index.call_of_level_3(|mut admin| async move { admin.configuration(request).await })).await?;
         let Some(found) = reply.version else {
             return Ok((None, Self::default()));
         };

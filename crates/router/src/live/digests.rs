@@ -3,10 +3,11 @@
 //! They leave out what belongs to a host, such as paths, and the order of sections. They also leave out default values, so that
 //! routers of two releases agree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::access::tenants::{Clients, Tenant, hash};
 use crate::config::{Config, PoolConfig, QueueConfig, TenantConfig};
@@ -25,25 +26,6 @@ impl Digests {
         config: &Config,
         aliases: &BTreeMap<String, String>,
     ) -> Self {
-        let usual_tenant = json!(TenantConfig::new("", "".into()));
-        let of_tenant = |tenant: &Tenant| {
-            let mut section = TenantConfig {
-                api_key_file: "".into(),
-                secret_file: None,
-                ..TenantConfig::clone(&tenant.config)
-            };
-            section.models.iter_mut().for_each(|models| models.sort());
-            let mut keys = Vec::from_iter(tenant.keys.iter().map(hex::encode));
-            keys.sort();
-            keys.dedup();
-            json!([
-                without(json!(section), &usual_tenant),
-                keys,
-                hex::encode(&tenant.secret)
-            ])
-            .to_string()
-        };
-
         let usual_pool = json!(PoolConfig::default());
         let of_pool = |pool: &PoolConfig| {
             let section = PoolConfig {
@@ -63,7 +45,7 @@ impl Digests {
 
         let queue = without(json!(config.queue), &json!(QueueConfig::default()));
         Self {
-            tenants: digest(tenants.iter().map(of_tenant).chain([format!("{clients:?}")])),
+            tenants: of_tenants(clients, tenants),
             pools: digest(
                 config
                     .pool
@@ -74,6 +56,32 @@ impl Digests {
             queue: digest([queue.to_string()].into_iter()),
         }
     }
+}
+
+/// A revocation waits for this, so it builds no JSON.
+fn of_tenants(clients: Clients, tenants: &[Tenant]) -> String {
+    let mut sorted = Vec::from_iter(tenants);
+    sorted.sort_unstable_by_key(|tenant| &tenant.config.name);
+    let mut all = Sha256::new_with_prefix([clients as u8]);
+    for tenant in sorted {
+        // The pattern fails to compile if a new key is missing. Add such a key only where it isn't the default.
+        let TenantConfig {
+            name,
+            api_key_file: _,
+            secret_file: _,
+            weight,
+            class,
+            highest_class,
+            models,
+        } = &*tenant.config;
+        let models = models.as_ref().map(BTreeSet::from_iter);
+        let keys = BTreeSet::from_iter(&tenant.keys);
+        let sizes = (keys.len(), tenant.secret.len());
+        all.update(format!("{:?}", (name, weight, class, highest_class, models, sizes)));
+        keys.into_iter().for_each(|key| all.update(key));
+        all.update(&tenant.secret);
+    }
+    hex::encode(&all.finalize()[..8])
 }
 
 /// The members of `section` that differ from the `usual` ones, in the order of their names.
