@@ -1,4 +1,4 @@
-//! Lists the settings of a role, for `--print-config` and `docs/configuration.md`.
+//! Lists the settings of a role, for `--print-config`, `cairn config schema` and `docs/configuration.md`.
 //!
 //! The only source is the type that the role parses: the fields with doc comments and defaults. A field without a
 //! useful default has `#[schemars(example = ...)]`.
@@ -38,9 +38,14 @@ pub struct Setting {
 /// All tables of the configuration `T`.
 #[must_use]
 pub fn sections<T: JsonSchema>() -> Vec<Section> {
-    let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
-    let schema = settings.into_generator().into_root_schema_for::<T>();
-    with_subsections(Section::default(), "", schema.as_value())
+    with_subsections(Section::default(), "", &schema::<T>())
+}
+
+/// The JSON Schema of the configuration `T`. It follows draft 7, the latest one that all editors of TOML know.
+#[must_use]
+pub fn schema<T: JsonSchema>() -> Value {
+    let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
+    settings.into_generator().into_root_schema_for::<T>().to_value()
 }
 
 /// The default of `T` as TOML, with a comment on each setting.

@@ -86,6 +86,13 @@ pub trait Role: 'static {
     /// # Errors
     /// A setting is invalid.
     fn validate(config: &Self::Config) -> anyhow::Result<()>;
+    /// Finds the errors and warnings of a start that need no other file either.
+    ///
+    /// # Errors
+    /// A setting is invalid.
+    fn check_settings(config: &Self::Config) -> anyhow::Result<()> {
+        Self::validate(config)
+    }
     /// Finds the errors of a start that need no port, connection or data directory.
     fn check(config: Self::Config) -> anyhow::Result<()>;
     /// Starts the role.
@@ -190,7 +197,8 @@ fn check<R: Role>(config: R::Config, path: &Path, json: bool) -> anyhow::Result<
     Ok(())
 }
 
-fn read_config<R: Role>(path: &Path) -> anyhow::Result<R::Config> {
+/// Parses a role's file, and reports the warnings about its text.
+pub fn read_config<R: Role>(path: &Path) -> anyhow::Result<R::Config> {
     let text = config_file::text(path)?;
     config_text::warnings(&text).into_iter().for_each(ConfigWarning::report);
     config_file::parse(&text, &settings::commented::<R::Config>()).with_context(|| {

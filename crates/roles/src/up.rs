@@ -1,6 +1,7 @@
 //! `cairn up`: a whole cluster on this machine, with one process per role instance.
 
 mod agents;
+mod applied_file;
 mod data_lock;
 mod hints;
 mod load;
@@ -102,6 +103,10 @@ pub struct UpArgs {
     /// be absolute. Agents get the keys of each `[[engine]]` too.
     #[arg(long, value_name = "FILE")]
     router_config: Option<PathBuf>,
+    /// File with tenants, pools and queue, as for `cairn apply`. The routers then follow the cluster, and have only this file's SLOs.
+    /// Prints the `cairn apply` with which to try a change.
+    #[arg(long, value_name = "FILE")]
+    apply: Option<PathBuf>,
     /// OTLP endpoint for traces, such as http://127.0.0.1:4317 (Jaeger); empty: that of OTEL_EXPORTER_OTLP_ENDPOINT, if set.
     #[arg(long, value_name = "URL", default_value = "")]
     otlp: String,

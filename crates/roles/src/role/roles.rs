@@ -180,6 +180,19 @@ impl Role for RouterRole {
         Ok(config.validate()?)
     }
 
+    fn check_settings(config: &Self::Config) -> anyhow::Result<()> {
+        config.validate()?;
+        config.security.validate()?;
+        // Networks guard the port of a trainer's router.
+        if !config.training.enabled {
+            config.security.check_bind(config.listen.parse()?)?;
+        }
+        if let Ok(address) = config.metrics_listen.parse() {
+            config.security.check_metrics_bind(address)?;
+        }
+        Ok(())
+    }
+
     fn check(config: Self::Config) -> anyhow::Result<()> {
         Ok(cairn_router::check(&config)?)
     }

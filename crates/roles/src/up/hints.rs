@@ -61,6 +61,13 @@ impl Hints {
                 option("CAIRN_OPERATOR_TOKEN_FILE=", Some(file.path()))
             ));
         }
+        if let Some(file) = &plan.applied {
+            let words = Vec::from_iter(file.arguments(plan).iter().map(|word| shell_word(word)));
+            lines.push(
+                "Change a tenant, pool or SLO in the applied file, and put it into effect on all routers:".to_owned(),
+            );
+            lines.push(format!("  {cairn} {}", words.join(" ")));
+        }
         if let Some(load) = &plan.load {
             lines.push("Compare Cairn with round-robin on this load:".to_owned());
             lines.push(format!("  {cairn} {}{token}", load.trial(&routers)));

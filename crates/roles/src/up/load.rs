@@ -12,6 +12,7 @@ use cairn_cli::role_process::log_tail;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
+use super::applied_file::AppliedFile;
 use super::router_settings::RouterSettings;
 
 /// Requests per second for each engine.
@@ -28,7 +29,7 @@ pub const ENGINE_SETTINGS: &str = "custom = { step_base_s = 0.03, prefill_token_
 /// The traffic of one cluster.
 pub struct Load {
     engines: usize,
-    /// The routers' TTFT and TPOT SLOs; 0: none.
+    /// The TTFT and TPOT SLOs for a trial; 0: none.
     slos_ms: [u64; 2],
     log: PathBuf,
 }
@@ -40,11 +41,15 @@ pub struct Running {
 }
 
 impl Load {
-    /// Adds the SLOs to the routers' `settings`, unless already set there.
-    pub fn new(engines: usize, settings: &mut RouterSettings, data: &Path) -> Self {
+    /// Adds the SLOs to the routers' `settings`, unless already set there. An `applied` file is the routers' only source.
+    pub fn new(engines: usize, settings: &mut RouterSettings, applied: Option<&AppliedFile>, data: &Path) -> Self {
+        let slos_ms = match applied {
+            Some(file) => file.slos_or(SLO_TTFT_MS, SLO_TPOT_MS),
+            None => settings.default_slos(SLO_TTFT_MS, SLO_TPOT_MS),
+        };
         Self {
             engines,
-            slos_ms: settings.default_slos(SLO_TTFT_MS, SLO_TPOT_MS),
+            slos_ms,
             log: data.join("log").join("load.log"),
         }
     }

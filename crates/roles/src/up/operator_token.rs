@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use cairn_router::{Config, stays_closed};
+use cairn_router::{Config, Follow, stays_closed};
 use tempfile::NamedTempFile;
 
 use super::secret_copy;
 
 /// Writes a new token into the folder of the generated configurations. The file is deleted on drop.
 pub fn make_if_needed(routers: &Config, data: &Path) -> anyhow::Result<Option<NamedTempFile>> {
-    let is_closed = routers.has_credentials() || stays_closed(routers);
+    // Any apply may add tenants.
+    let is_closed = routers.has_credentials() || stays_closed(routers) || routers.follow == Follow::Cluster;
     if !is_closed || routers.effective_security().operator_token_file.is_some() {
         return Ok(None);
     }

@@ -12,8 +12,9 @@ use cairn_cli::output;
 use cairn_cli::role_process::RoleSpec;
 use cairn_net::HeldPort;
 use cairn_net::security::{Caller, read_secret_to_send, read_valid_secret};
-use cairn_router::{TenantConfig, listed_tenants};
+use cairn_router::{Follow, TenantConfig, listed_tenants};
 
+use super::applied_file::AppliedFile;
 use super::data_lock::lock;
 use super::load::{self, Load};
 use super::monitoring::{MetricsPorts, Monitoring};
@@ -46,6 +47,8 @@ pub struct Plan {
     pub engine_settings: Vec<toml::Table>,
     /// Whether the engines are simulated.
     pub simulated: bool,
+    /// The file that the routers follow through the cluster, if requested.
+    pub applied: Option<AppliedFile>,
     /// The built-in load, if requested.
     pub load: Option<Load>,
     /// The directory of KV files, if requested.
@@ -84,6 +87,8 @@ impl Plan {
                 folder.display()
             );
         }
+        let applied = args.apply.as_deref().map(AppliedFile::read).transpose();
+        let applied = applied.context("cannot use --apply")?;
         let (data, temporary) = data_dir(args.data.as_deref())?;
         let lock = lock(&data)?;
         let mut ports = Ports {
@@ -112,11 +117,15 @@ impl Plan {
         settings
             .check_addresses(args.routers)
             .context("cannot use --router-config")?;
+        let follow = applied.as_ref().map_or(Follow::File, |_| Follow::Cluster);
+        settings.follow(follow).context("cannot use --router-config")?;
         settings.use_urls(&engines);
         for warning in settings.warnings() {
             output::note(format!("warning: --router-config: {warning}"));
         }
-        let load = args.load.then(|| Load::new(engines.len(), &mut settings, &data));
+        let load = args
+            .load
+            .then(|| Load::new(engines.len(), &mut settings, applied.as_ref(), &data));
         let mut engine_settings = agents::engines(args, &engines, &settings)?;
         if args.peer_fetch {
             output::note(peer_fetch::turn_on(args, &engines, &mut engine_settings)?);
@@ -172,13 +181,19 @@ impl Plan {
             agents: &metrics[index.len()..][..agents],
             index: &metrics[..index.len()],
         };
+        let tenants = applied
+            .as_ref()
+            .map_or_else(|| listed_tenants(&settings.config), AppliedFile::tenants);
         let mut plan = Self {
             monitoring: Monitoring::write(&data, &metrics_ports, scrape_token.as_deref())?,
             operator_token,
             operator_token_file: security.operator_token_file,
             made_token,
-            has_tenants: settings.config.has_tenants() || cairn_router::stays_closed(&routers_config),
-            tenants: listed_tenants(&settings.config),
+            has_tenants: !tenants.is_empty()
+                || settings.config.has_tenants()
+                || cairn_router::stays_closed(&routers_config),
+            tenants,
+            applied,
             routers: routers.clone(),
             index,
             engines,
@@ -272,6 +287,11 @@ impl Plan {
         }
         for (i, port) in self.routers.clone().iter().enumerate() {
             let text = settings.added_to(&self.router_config(i, *port, args, &telemetry))?;
+            if self.applied.is_some() {
+                // The file may have sections that belong into the applied one.
+                let checked = toml::from_str::<cairn_router::Config>(&text)?.validate();
+                checked.context("cannot use these settings of the routers with --apply")?;
+            }
             second.push(self.role_spec(&format!("router-{}", i + 1), "router", &text)?);
         }
         self.stages = vec![first, second];

@@ -191,6 +191,9 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], hints: &Hints, took: Durati
         if let Some(load) = &plan.load {
             line["load"] = load.to_json(&routers);
         }
+        if let Some(file) = &plan.applied {
+            line["apply"] = json!(file.arguments(plan));
+        }
         output::line(line.to_string());
         return;
     }

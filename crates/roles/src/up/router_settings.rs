@@ -8,7 +8,7 @@ use cairn_cli::config_file;
 use cairn_cli::http::without_path;
 use cairn_cli::settings::commented;
 use cairn_net::security::Security;
-use cairn_router::{Config, EngineConfig};
+use cairn_router::{Config, EngineConfig, Follow};
 use toml::{Table, Value};
 
 /// The name of the cluster.
@@ -82,6 +82,17 @@ impl RouterSettings {
             warnings.push("source_file is ignored, because the routers follow this file itself. Remove the key".into());
         }
         warnings
+    }
+
+    /// Lets the routers follow the cluster or their file. They have one source at a time.
+    pub fn follow(&mut self, source: Follow) -> anyhow::Result<()> {
+        ensure!(
+            !self.written.contains_key("follow") || self.config.follow == source,
+            "`cairn up` sets `follow` itself; remove it. With --apply FILE, the routers follow the cluster"
+        );
+        self.config.follow = source;
+        self.written.insert("follow".into(), Value::try_from(source)?);
+        Ok(())
     }
 
     /// Rejects an address that several routers would have to share.

@@ -80,6 +80,9 @@ async fn serve(plan: &Plan, json: bool) -> anyhow::Result<()> {
 
 /// Waits until the routers serve. Returns the model's name, and the story of a hit if simulated engines have a tier.
 async fn prepare(plan: &Plan, processes: &[RoleProcess]) -> anyhow::Result<(String, Option<String>)> {
+    if let Some(file) = &plan.applied {
+        file.apply(plan).await?;
+    }
     report::wait_until_serving(plan, processes).await?;
     let model = report::served_model(plan).await;
     // Each tenant has its own files, and only its key could ask for them.

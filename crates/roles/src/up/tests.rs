@@ -65,6 +65,7 @@ fn other_value(path: &str, setting: &Setting, folder: &Path) -> Value {
     let parsed = |text: &str| format!("value = {text}").parse::<Table>().unwrap()["value"].clone();
     let special = match path {
         "engine.url" => return ENGINE.into(),
+        "follow" => "'cluster'",
         "engine.role" => "'prefill'",
         "engine.lockstep" => "true",
         "pool.chat_template_content_format" => "'openai'",
@@ -143,8 +144,7 @@ fn each_key_of_the_routers_is_followed_or_named() {
     }
     assert!(lost.is_empty(), "each key must be either followed or named: {lost:?}");
     rejected.sort();
-    let own =
-        "cluster data_dir index listen metrics_listen name picker.health_listen picker.listen security.tls_cert_file";
+    let own = "cluster data_dir follow index listen metrics_listen name picker.health_listen picker.listen security.tls_cert_file";
     assert_eq!(rejected.join(" "), own);
 }
 
