@@ -1,6 +1,7 @@
 """The files that `cairn config` writes. test_deployment.py runs a cluster with them."""
 
 import json
+import re
 import shutil
 import subprocess
 import tomllib
@@ -217,3 +218,101 @@ def test_adding_monitoring_again_changes_nothing(folder):
     before = files(folder)
     config(folder, "add-monitoring")
     assert files(folder) == before
+
+
+# What an operator of release 0.10.0 has added to each router.toml, and the files next to it.
+LISTS = 'tenants_file = "/etc/cairn/tenants.toml"\naliases_file = "/etc/cairn/aliases.toml"\n'
+SECTIONS = """
+[queue]
+target_ttft_ms = 2000
+
+[[tenant]]
+name = "support"
+api_key_file = "/etc/cairn/support.key"
+
+[[pool]]
+name = "chat"
+chat_template = "/etc/cairn/chat.jinja"
+tokenizer = "/models/chat"
+"""
+NAMED = {
+    "tenants.toml": '[[tenant]]\nname = "batch"\napi_key_file = "/etc/cairn/batch.key"\nsecret_file = "/etc/cairn/batch.secret"\n',
+    "aliases.toml": '[[pool]]\nname = "chat"\naliases = ["assistant"]\n',
+    "support.key": "5a" * 16,
+    "batch.key": "",
+    "batch.secret": "7c" * 16,
+    "chat.jinja": "{{ messages }}",
+}
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+
+
+@pytest.fixture
+def following_files(folder):
+    """A directory whose routers a and b follow their files."""
+    config(folder, "generate a b")
+    for host in (folder / "hosts").iterdir():
+        edit(host / "router.toml", 'follow = "cluster"\n', LISTS + SECTIONS)
+        for name, text in NAMED.items():
+            (host / name).touch(0o600)
+            (host / name).write_text(text)
+    return folder
+
+
+def test_routers_follow_the_cluster_without_its_token(folder):
+    summary = attempt(folder, "generate a b c").stderr
+    assert f"source {folder}/operator.env\n  cairn apply {folder}/fleet.toml" in summary
+    assert "tenants, pools and queue from `cairn apply`" in attempt(folder, "add-host d --roles agent,router").stderr
+    config(folder, "add-monitoring")
+    written = files(folder)
+    assert [tomllib.loads(written[f"hosts/{host}/router.toml"])["follow"] for host in "abd"] == ["cluster"] * 3
+    assert f"export CAIRN_APPLY_TOKEN_FILE={folder}/cluster-token\n" in written["operator.env"]
+    naming = [name for name, text in written.items() if re.search("cluster.token", text) and name.startswith("hosts")]
+    assert naming == [f"hosts/{host}/index.toml" for host in "abc"]
+    edit(folder / "hosts/a/router.toml", "[security]", "[queue]\ndeadline_ms = 1\n[security]")
+    assert "sets queue; move that into the file of `cairn apply`" in attempt(folder, "add-host e --roles router").stderr
+
+
+def test_added_router_gets_the_sections_and_files_of_others(following_files):
+    hosts = following_files / "hosts"
+    edit(hosts / "a/router.toml", "tenants_file", "access_log = true\ntenants_file")
+    edit(hosts / "b/router.toml", "/models/chat", "/mnt/chat")
+    edit(hosts / "b/support.key", "5a" * 16, "5a" * 16 + "\r\n")
+    config(following_files, "add-monitoring")
+    done = attempt(following_files, "add-host c --roles router")
+    assert done.returncode == 0 and "only on the hosts" in done.stderr and "also sets access_log;" in done.stderr, done.stderr
+
+    added, model = files(hosts / "c"), tomllib.loads((hosts / "a/router.toml").read_text())
+    assert tomllib.loads(added["router.toml"]) | {"access_log": True} == model
+    assert NAMED.items() <= added.items()
+    config(following_files, "add-host d")
+    assert NAMED.keys().isdisjoint(files(hosts / "d"))
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new", "cause"),
+    [
+        ("b/router.toml", "2000", "3000", "differ in [queue]"),
+        ("b/router.toml", '"support"', '"sales"', "differ in [[tenant]]"),
+        ("b/router.toml", '"chat"', '"code"', "differ in [[pool]]"),
+        ("b/router.toml", LISTS + SECTIONS, 'follow = "cluster"\n', "differ in `follow`"),
+        ("b/support.key", "5a", "6b", "differ in the file support.key"),
+        ("b/batch.secret", "7c", "6b", "differ in the file batch.secret"),
+        ("a/router.toml", "support.key", "lost.key", "need /etc/cairn/lost.key"),
+        ("a/tenants.toml", "/etc/cairn/batch.key", "/run/batch.key", "need /run/batch.key"),
+        ("b/router.toml", "[queue]", "[queu]", "did you mean `queue`"),
+        ("*/router.toml", "support.key", "install.sh", "rename theirs"),
+    ],
+)
+def test_router_that_could_differ_is_not_added(following_files, file, old, new, cause):
+    for path in (following_files / "hosts").glob(file):
+        edit(path, old, new)
+        edit(path.with_name("install.sh"), "set -eu", "set -eux")
+    before = files(following_files)
+    said = error(following_files, "add-host c --roles index,router")
+    assert cause in said and "tenants" in said
+    assert files(following_files) == before
+    assert config(following_files, "add-host c") == "c agent"

@@ -1,6 +1,7 @@
 """The reference fleet: all that a large user turns on together, with simulated engines.
 
 `cairn config` writes the files of three hosts, as in docs/deployment.md. Here they share loopback, so paths and ports are replaced.
+The routers follow the cluster.
 Clients reach the routers through Envoy, which speaks HTTP/2 to them.
 """
 
@@ -26,7 +27,7 @@ from typing import Any
 
 from http2_gateway import Http2Gateway
 from monitors import Jaeger, Prometheus
-from roles import Role
+from roles import Role, toml
 from testbed import SimulatedEngine
 from testkit import HANG_SECONDS, Port, cairn_binary, wait_until
 
@@ -82,6 +83,8 @@ class Fleet:
         for kinds in (("index", *ROLES), ("agent", "router")):
             with ThreadPoolExecutor(len(self.settings)) as pool:
                 list(pool.map(self.start, [name for name in self.settings if name.startswith(kinds)]))
+        applied = self.cairn("apply", str(self.files / "fleet.toml"))
+        assert applied.status == 0, applied.text
         self.wait_for_routers()
         routers = {f"router-{host}": str(self._ports[f"router-{host}"]) for host in ROUTER_HOSTS}
         self.gateway = Http2Gateway(folder, routers, self.files / "ca.pem")
@@ -158,6 +161,8 @@ class Fleet:
         (self.files / "prometheus/targets.json").write_text(json.dumps(targets))
         for team, key in self.keys.items():
             (self.files / f"{team}.key").write_text(key)
+        tenants = [{"name": team, "api_key_file": f"{team}.key", **more} for team, more in TEAMS.items()]
+        (self.files / "fleet.toml").write_text(toml({"queue": QUEUE, "tenant": tenants}))
         for host in HOSTS:
             self._configure(host)
 
@@ -184,9 +189,8 @@ class Fleet:
         # Fewer log entries halve the fleet's CPU time in an unoptimised build.
         self.settings[f"index-{host}"]["batch_window_ms"] = 100
         if host in ROUTER_HOSTS:
-            tenants = [{"name": team, "api_key_file": str(self.files / f"{team}.key"), **more} for team, more in TEAMS.items()]
             # A router that stops must outlast the job's backlog.
-            self.settings[f"router-{host}"] |= {"queue": QUEUE, "tenant": tenants, "drain_grace_ms": 90_000}
+            self.settings[f"router-{host}"]["drain_grace_ms"] = 90_000
         agent = self.settings[f"agent-{host}"]
         agent["agent"]["host"] = host
         agent["directory"][0]["size_gib"] = 0.01

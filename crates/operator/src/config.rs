@@ -1,24 +1,30 @@
-//! `cairn config`: writes the configuration, tokens and certificates of a cluster on several hosts.
+//! `cairn config`: writes the configuration, tokens and certificates of a cluster on several hosts, and checks such files.
 //!
 //! - `cluster` lists the hosts with roles, and `address` and `host_list` read their addresses.
 //! - `role_files` and `authority` make the content of the files, and `edits` changes existing ones.
+//! - `router_source` gives a new router the tenants, pools and queue of the others.
 //! - `directory` reads and writes the files.
+//! - `check` validates files, and prints their schemas.
 
 mod address;
 mod authority;
+mod check;
 mod cluster;
 mod directory;
 mod edits;
 mod host_list;
 mod role_files;
+mod router_source;
 
 use std::path::{Path, PathBuf};
 
-use cairn_cli::output;
+use cairn_cli::output::{self, shell_word};
+use cairn_roles::FileKind;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use address::Address;
+use check::CheckArgs;
 use cluster::{Cluster, Host, Role};
 use directory::Directory;
 use host_list::HostList;
@@ -38,10 +44,24 @@ pub struct ConfigArgs {
 
 #[derive(Subcommand, Debug)]
 enum ConfigCommand {
+    #[command(flatten)]
+    Write(WriteCommand),
+    /// Check the files of roles and of `cairn apply`. Needs no cluster, and none of the keys or other files that they name. Also fails
+    /// for what is only a warning at start.
+    Check(CheckArgs),
+    /// Print the JSON Schema of a kind of file, for editors.
+    Schema {
+        /// The kind of file [default: all, as one object].
+        kind: Option<FileKind>,
+    },
+}
+
+#[derive(Subcommand, Debug)]
+enum WriteCommand {
     /// Write the configuration, tokens and certificates of a new cluster. The directory must not exist.
     Generate(GenerateArgs),
     /// Write the files of one more host, with the cluster's tokens and certificate authority. A new index node
-    /// is also listed in the other hosts' files.
+    /// is also listed in the other hosts' files. A new router gets the tenants, pools and queue of the others.
     AddHost {
         /// IP address or DNS name at which the other hosts reach the new host.
         host: HostList,
@@ -117,7 +137,14 @@ fn parse_revision(text: &str) -> Result<String, &'static str> {
 
 /// Runs the command.
 pub fn run(args: ConfigArgs) -> anyhow::Result<()> {
-    let (hosts, summary) = execute(args.command, &args.dir)?;
+    let (hosts, summary) = match args.command {
+        ConfigCommand::Write(command) => execute(command, &args.dir)?,
+        ConfigCommand::Check(files) => return check::check(files, &args.dir, args.json),
+        ConfigCommand::Schema { kind } => {
+            check::schema(kind);
+            return Ok(());
+        }
+    };
     let describe = |host: &Host| {
         let directory = directory::of_host(&args.dir, &host.address).display().to_string();
         (host.address.to_string(), host.role_names(), directory)
@@ -136,10 +163,10 @@ pub fn run(args: ConfigArgs) -> anyhow::Result<()> {
 }
 
 /// Returns the hosts to show, and what else the user must know.
-fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, String)> {
+fn execute(command: WriteCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, String)> {
     const INSTALL: &str = "Copy each host's directory to that host, and run its install.sh as root.";
     match command {
-        ConfigCommand::Generate(args) => {
+        WriteCommand::Generate(args) => {
             let mut cluster = Cluster::new(
                 args.cluster,
                 args.engine,
@@ -154,14 +181,19 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
                 &HostList::join("--router-hosts", args.router_hosts)?,
             )?;
             directory::create(dir, &cluster, args.engine_api_key_file.as_deref())?;
+            let word = |name| shell_word(&dir.join(name).display().to_string());
             let summary = format!(
-                "{} has all secrets of the cluster; keep it private. {INSTALL}{}",
+                "{} has all secrets of the cluster; keep it private. {INSTALL}\n\
+                 Routers answer with status 503 until you then apply their tenants, pools and queue:\n  \
+                 source {}\n  cairn apply {}{}",
                 dir.display(),
+                word(directory::ENVIRONMENT),
+                word(directory::FLEET),
                 role_files::peer_fetch_advice(&cluster)
             );
             Ok((cluster.hosts, summary))
         }
-        ConfigCommand::AddHost {
+        WriteCommand::AddHost {
             host,
             roles,
             engine,
@@ -173,10 +205,11 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
                 "the list has {} hosts; add one at a time",
                 hosts.len()
             );
-            let added = Directory::open(dir)?.add_host(hosts.swap_remove(0), &roles, engine, revision)?;
-            Ok((vec![added], format!("Rewrote cluster.toml and operator.env. {INSTALL}")))
+            let (added, of_router) = Directory::open(dir)?.add_host(hosts.swap_remove(0), &roles, engine, revision)?;
+            let summary = format!("{of_router}Rewrote cluster.toml and operator.env. {INSTALL}");
+            Ok((vec![added], summary))
         }
-        ConfigCommand::RemoveHost { host } => {
+        WriteCommand::RemoveHost { host } => {
             let mut directory = Directory::open(dir)?;
             let next = match directory.remove_host(&host)? {
                 Some(id) => {
@@ -187,14 +220,14 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
             let summary = format!("Removed {host}. {next}. Its tokens and certificate stay valid.");
             Ok((directory.into_hosts(), summary))
         }
-        ConfigCommand::AddMonitoring => {
+        WriteCommand::AddMonitoring => {
             let hosts = Directory::open(dir)?.add_monitoring()?;
             Ok((
                 hosts,
                 format!("Wrote {}/prometheus. {INSTALL} Then restart its roles.", dir.display()),
             ))
         }
-        ConfigCommand::Renew => {
+        WriteCommand::Renew => {
             let hosts = Directory::open(dir)?.renew()?;
             Ok((hosts, format!("Replaced tls.pem of each host. {INSTALL}")))
         }

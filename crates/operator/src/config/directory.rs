@@ -1,4 +1,4 @@
-//! The directory of a cluster: the CA, tokens and list of hosts, and the files of each host under `hosts`.
+//! The directory of a cluster: the CA, tokens, list of hosts and applied file, and the files of each host under `hosts`.
 //!
 //! Only the owner can read the files. A new directory appears with all files or not at all.
 
@@ -19,9 +19,13 @@ use super::authority::{Authority, new_token};
 use super::cluster::{Cluster, Host, Role};
 use super::edits;
 use super::role_files::{self, ENGINE_KEY, METRICS_TOKEN, TOKENS};
+use super::router_source::RouterSource;
 
 const CLUSTER: &str = "cluster.toml";
-const ENVIRONMENT: &str = "operator.env";
+/// The variables with which commands find the cluster.
+pub const ENVIRONMENT: &str = "operator.env";
+/// The file for `cairn apply`.
+pub const FLEET: &str = "fleet.toml";
 const PROMETHEUS: &str = "prometheus";
 const PRIVATE_DIRECTORY: u32 = 0o700;
 const PRIVATE_FILE: u32 = 0o600;
@@ -51,8 +55,10 @@ pub fn create(dir: &Path, cluster: &Cluster, engine_key: Option<&Path>) -> anyho
     }
     let authority = Authority::generate()?;
     let mut files = listings(dir, cluster, false)?;
+    let source = RouterSource::cluster();
     for host in &cluster.hosts {
-        let (own, place) = (host_files(cluster, host, &authority, &secrets)?, &host.address);
+        let own = host_files(cluster, host, &authority, &secrets, &source)?;
+        let place = &host.address;
         files.extend(
             own.into_iter()
                 .map(|(name, text)| (of_host(Path::new(""), place).join(name), text)),
@@ -61,6 +67,7 @@ pub fn create(dir: &Path, cluster: &Cluster, engine_key: Option<&Path>) -> anyho
     files.extend(secrets);
     files.insert("ca.key".into(), authority.key());
     files.insert("ca.pem".into(), authority.certificate);
+    files.insert(FLEET.into(), include_str!("fleet.toml").to_owned());
     files.insert(".gitignore".into(), "*\n".to_owned());
     write_directory(dir, &files)
 }
@@ -91,14 +98,14 @@ impl Directory {
         })
     }
 
-    /// Writes the files of a new host, and adds the host to the list.
+    /// Writes the files of a new host, and adds the host to the list. Also returns the lines that describe its router, if any.
     pub fn add_host(
         mut self,
         address: Address,
         roles: &[Role],
         engines: Vec<String>,
         revision: Option<String>,
-    ) -> anyhow::Result<Host> {
+    ) -> anyhow::Result<(Host, String)> {
         let before = self.cluster.clone();
         self.cluster.revision = revision;
         let host = self.cluster.add(address, roles, engines)?;
@@ -116,11 +123,26 @@ impl Directory {
         {
             secrets.insert(name.into(), read(&self.path.join(name))?);
         }
-        let files = host_files(&self.cluster, &host, &self.authority, &secrets)?;
+
+        let routers = before.hosts.iter().filter(|other| other.router && host.router);
+        let routers = Vec::from_iter(routers.map(|other| of_host(&self.path, &other.address)));
+        let source = RouterSource::of_routers(&routers)?;
+        let own = host_files(&self.cluster, &host, &self.authority, &secrets, &source)?;
+        let summary = own.get(Path::new("router.toml")).map(|text| source.summary(text));
+        let mut files = source.files;
+        for (name, text) in own {
+            let named = files.insert(name.clone(), text.clone().into_bytes());
+            ensure!(
+                named.is_none_or(|content| content == text.as_bytes()),
+                "the other routers' tenants or pools use the file {}, but the new host needs that name for its own; rename theirs",
+                name.display()
+            );
+        }
+
         let changed = self.changed_lists(&before)?;
         write_directory(&place, &files)?;
         self.write(&changed)?;
-        Ok(host)
+        Ok((host, summary.unwrap_or_default()))
     }
 
     /// Removes a host from the lists, and moves its files out of `hosts`. Returns the id of the host's index node.
@@ -277,7 +299,13 @@ fn monitored(text: &str, host: &Host, role: Role) -> anyhow::Result<String> {
 }
 
 /// Everything that a host needs, with a new private key.
-fn host_files(cluster: &Cluster, host: &Host, authority: &Authority, secrets: &Files) -> anyhow::Result<Files> {
+fn host_files(
+    cluster: &Cluster,
+    host: &Host,
+    authority: &Authority,
+    secrets: &Files,
+    source: &RouterSource,
+) -> anyhow::Result<Files> {
     let key = KeyPair::generate()?;
     let certificate = authority.certify(&cluster.certificate_names(host), &key)?;
     let mut files = Files::from([
@@ -290,7 +318,7 @@ fn host_files(cluster: &Cluster, host: &Host, authority: &Authority, secrets: &F
         files.insert("cairn-tier.conf".into(), include_str!("cairn-tier.conf").to_owned());
     }
     for role in host.roles() {
-        let mut configuration = role_files::configuration(cluster, host, role)?;
+        let mut configuration = role_files::configuration(cluster, host, role, &source.settings)?;
         if let Some(token) = secrets.get(Path::new(METRICS_TOKEN)) {
             configuration = monitored(&configuration, host, role)?;
             files.insert(METRICS_TOKEN.into(), token.clone());
@@ -311,7 +339,7 @@ fn read(file: &Path) -> anyhow::Result<String> {
 }
 
 /// Writes the files into a temporary directory, and renames that. The rename fails if `dir` has content by then.
-fn write_directory(dir: &Path, files: &Files) -> anyhow::Result<()> {
+fn write_directory(dir: &Path, files: &BTreeMap<PathBuf, impl AsRef<[u8]>>) -> anyhow::Result<()> {
     let write = || -> std::io::Result<()> {
         let dir = std::path::absolute(dir)?;
         let parent = dir.parent().unwrap_or(&dir);
@@ -319,12 +347,12 @@ fn write_directory(dir: &Path, files: &Files) -> anyhow::Result<()> {
         let mut draft = tempfile::Builder::new()
             .permissions(Permissions::from_mode(PRIVATE_DIRECTORY))
             .tempdir_in(parent)?;
-        for (name, text) in files {
+        for (name, content) in files {
             let path = draft.path().join(name);
             create_parent(&path)?;
             let mut options = OpenOptions::new();
             let mut file = options.write(true).create_new(true).mode(PRIVATE_FILE).open(path)?;
-            file.write_all(text.as_bytes())?;
+            file.write_all(content.as_ref())?;
             file.sync_all()?;
         }
         std::fs::rename(draft.path(), &dir)?;

@@ -31,8 +31,8 @@ pub fn secrets(role: Role) -> &'static [&'static str] {
     }
 }
 
-/// The configuration of a role on a host, checked by the role's own rules.
-pub fn configuration(cluster: &Cluster, host: &Host, role: Role) -> anyhow::Result<String> {
+/// The configuration of a role on a host, checked by the role's own rules. A router also gets `of_routers`.
+pub fn configuration(cluster: &Cluster, host: &Host, role: Role, of_routers: &toml::Table) -> anyhow::Result<String> {
     anyhow::ensure!(
         role != Role::Agent || cluster.tier_gib.is_none() || cluster.revision.is_some(),
         "a tier needs --revision NAME, because the engines' files don't say which weights they belong to. Name the weights, for \
@@ -42,7 +42,7 @@ pub fn configuration(cluster: &Cluster, host: &Host, role: Role) -> anyhow::Resu
     let (settings, tokens) = match role {
         Role::Index => (index(cluster, host), &["cluster", "agent", "router", "operator"][..]),
         Role::Agent => (agent(cluster, host), &["agent"][..]),
-        Role::Router => (router(cluster, host), &["router"][..]),
+        Role::Router => (router(cluster, host) + &toml::to_string(of_routers)?, &["router"][..]),
     };
     let token_file = |caller: &&str| format!("{caller}_token_file = \"/etc/cairn/{caller}-token\"\n");
     let tokens: String = tokens.iter().map(token_file).collect();
@@ -78,6 +78,7 @@ pub fn operator_environment(cluster: &Cluster, dir: &Path, is_monitored: bool) -
 export CAIRN_INDEX='{}'
 export CAIRN_ROUTER='{}'
 export CAIRN_OPERATOR_TOKEN_FILE={dir}/operator-token
+export CAIRN_APPLY_TOKEN_FILE={dir}/cluster-token
 export CAIRN_TLS_CA_FILE={dir}/ca.pem
 {metrics}",
         nodes.collect::<Vec<_>>().join(","),
