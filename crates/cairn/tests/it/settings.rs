@@ -66,6 +66,19 @@ fn table<T: JsonSchema>(title: &str) -> String {
     text
 }
 
+/// The applied file has some of the router's sections, so its table only points to those.
+fn applied_file() -> String {
+    let mut text = "\n## Applied file\n\nThe file of `cairn apply` has these sections, with the same settings as in a [router's file](#router).\n\n\
+                    | section | meaning |\n|---|---|\n"
+        .to_owned();
+    for Section { header, help, .. } in sections::<cairn_router::document::FleetConfig>() {
+        if !header.is_empty() {
+            text += &format!("| **`{header}`** | {help} |\n");
+        }
+    }
+    text
+}
+
 #[test]
 fn page_of_settings_is_current() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
@@ -73,6 +86,7 @@ fn page_of_settings_is_current() {
     let parts = [
         page.split_inclusive(MARK).next().unwrap().to_owned(),
         table::<cairn_router::Config>("Router"),
+        applied_file(),
         table::<cairn_agent::Config>("Agent"),
         table::<cairn_index_node::Config>("Index node"),
         table::<cairn_tier::Config>("Tier"),
