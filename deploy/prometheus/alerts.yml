@@ -64,8 +64,14 @@ groups:
             cairn_router_refused_total names the reason of errors that the router returned itself. `cairn status` shows which engines are
             healthy.
       - alert: CairnEnginesSick
-        # Models without engines are notes next to others, and failing requests have their own alert.
-        expr: max by (namespace, job, pool, check) (cairn_router_findings{severity!="note", check!="failed_requests"}) > 0
+        # Models without engines are notes next to others, and failing requests have their own alert. So has a router that is cut off.
+        expr: |
+          max by (namespace, job, pool, check) (
+            cairn_router_findings{severity!="note", check!="failed_requests"} unless (
+              cairn_router_findings{check="cluster_configuration"}
+                and on (namespace, job, instance) (cairn_router_view_age_ms > 10000 and cairn_router_configuration_version > 0)
+            )
+          ) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -278,10 +284,20 @@ groups:
           summary: "The agent {{ $labels.instance }} has no connection to an index node."
           description: After 70 seconds its engines' blocks are removed from the index. Check `index` in its configuration and the network.
       - alert: CairnRouterViewStale
-        # A router without an index has applied nothing.
-        expr: cairn_router_view_age_ms > 10000 and cairn_router_view_applied_index > 0
+        # A router without an index has applied nothing. One with the cluster's configuration has the next alert.
+        expr: cairn_router_view_age_ms > 10000 and cairn_router_view_applied_index > 0 unless cairn_router_configuration_version > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has had no news from the index for {{ $value }} ms."
           description: It routes by its last view. Check whether it reaches an index node that has a quorum.
+      - alert: CairnRouterCutOff
+        # After a restart without the index, a router has its version from disk, and its view is as old as the process.
+        expr: cairn_router_view_age_ms > 10000 and cairn_router_configuration_version > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is cut off from the index, so it misses revoked keys."
+          description: >-
+            It serves with the last configuration that it got from `cairn apply`, and routes by its last view. `cairn doctor` names its
+            version. Let it reach an index node that has a quorum. If you have revoked a key meanwhile, stop this router.

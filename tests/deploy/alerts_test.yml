@@ -36,6 +36,7 @@ tests:
       - {series: 'cairn_router_decisions_total{instance="r1", policy="kv", basis="tokens"}', values: "0+6000x40"}
       - {series: 'cairn_router_decisions_total{instance="r1", policy="kv", basis="text"}', values: "0+60x40"}
       - {series: 'cairn_router_view_age_ms{instance="r1"}', values: "120x40"}
+      - {series: 'cairn_router_configuration_version{instance="r1"}', values: "3x40"}
       - {series: 'cairn_router_view_applied_index{instance="r1"}', values: "0+100x40"}
       - {series: 'cairn_agent_engine_up{instance="a1", engine="http://e1:8000"}', values: "1x40"}
       - {series: 'cairn_agent_engine_up{instance="a1", engine="http://e2:8000"}', values: "1x40"}
@@ -91,6 +92,8 @@ tests:
       - {series: 'cairn_router_decisions_total{instance="r1", policy="kv", basis="text"}', values: "0+6000x40"}
       - {series: 'cairn_router_view_age_ms{instance="r1"}', values: "60000x40"}
       - {series: 'cairn_router_view_applied_index{instance="r1"}', values: "7x40"}
+      - {series: 'cairn_router_view_age_ms{instance="r2"}', values: "60000x40"}
+      - {series: 'cairn_router_configuration_version{instance="r2"}', values: "3x40"}
       - {series: 'cairn_agent_engine_up{instance="a1", engine="http://e1:8000"}', values: "0x40"}
       - {series: 'cairn_agent_engine_up{instance="a1", engine="http://e2:8000"}', values: "0x40"}
       - {series: 'cairn_agent_engine_up{instance="a1", engine="http://e3:8000"}', values: "0x40"}
@@ -141,6 +144,7 @@ tests:
           - {labels: '{alertname="CairnIndexNodeBehind", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnAgentDisconnected", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnRouterViewStale", severity="warning"}', value: 1}
+          - {labels: '{alertname="CairnRouterCutOff", severity="warning"}', value: 1}
     alert_rule_test:
       - alertname: CairnCertificateExpiring
         eval_time: 40m
@@ -246,6 +250,41 @@ tests:
           - {labels: '{alertname="CairnIndexWithoutQuorum", namespace="a"}', value: 1}
           - {labels: '{alertname="CairnRouterViewStale", namespace="a"}', value: 1}
           - {labels: '{alertname="CairnRouterViewStale", namespace="b"}', value: 1}
+
+  - name: a router without the present configuration fires one alert
+    interval: 1m
+    input_series:
+      - {series: 'cairn_router_in_flight{job="running", instance="r"}', values: "0x10"}
+      - {series: 'cairn_index_quorum_age_ms{job="index", instance="i"}', values: "40x10"}
+      # Only the router that refuses a version reaches the index. The new one never has, and `file` follows its file.
+      - {series: 'cairn_router_view_age_ms{job="running", instance="r"}', values: "60000x10"}
+      - {series: 'cairn_router_view_applied_index{job="running", instance="r"}', values: "7x10"}
+      - {series: 'cairn_router_configuration_version{job="running", instance="r"}', values: "3x10"}
+      - {series: 'cairn_router_findings{job="running", instance="r", check="cluster_configuration", severity="error"}', values: "1x10"}
+      - {series: 'cairn_router_view_age_ms{job="restarted", instance="r"}', values: "60000x10"}
+      - {series: 'cairn_router_view_applied_index{job="restarted", instance="r"}', values: "0x10"}
+      - {series: 'cairn_router_configuration_version{job="restarted", instance="r"}', values: "3x10"}
+      - {series: 'cairn_router_findings{job="restarted", instance="r", check="cluster_configuration", severity="error"}', values: "1x10"}
+      - {series: 'cairn_router_view_age_ms{job="file", instance="r"}', values: "60000x10"}
+      - {series: 'cairn_router_view_applied_index{job="file", instance="r"}', values: "7x10"}
+      - {series: 'cairn_router_configuration_version{job="file", instance="r"}', values: "0x10"}
+      - {series: 'cairn_router_view_age_ms{job="new", instance="r"}', values: "60000x10"}
+      - {series: 'cairn_router_view_applied_index{job="new", instance="r"}', values: "0x10"}
+      - {series: 'cairn_router_configuration_version{job="new", instance="r"}', values: "0x10"}
+      - {series: 'cairn_router_findings{job="new", instance="r", check="cluster_configuration", severity="error"}', values: "1x10"}
+      - {series: 'cairn_router_view_age_ms{job="refuses", instance="r"}', values: "120x10"}
+      - {series: 'cairn_router_view_applied_index{job="refuses", instance="r"}', values: "7x10"}
+      - {series: 'cairn_router_configuration_version{job="refuses", instance="r"}', values: "3x10"}
+      - {series: 'cairn_router_findings{job="refuses", instance="r", check="cluster_configuration", severity="error"}', values: "1x10"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="CairnRouterCutOff", job="running"}', value: 1}
+          - {labels: '{alertname="CairnRouterCutOff", job="restarted"}', value: 1}
+          - {labels: '{alertname="CairnRouterViewStale", job="file"}', value: 1}
+          - {labels: '{alertname="CairnEnginesSick", job="new"}', value: 1}
+          - {labels: '{alertname="CairnEnginesSick", job="refuses"}', value: 1}
 
   - name: gone
     interval: 1m
