@@ -46,6 +46,7 @@ def fleet(workers: int) -> Json:
     return {
         "router": "router-1",
         "version": "0.1.0",
+        "configuration": {"follow": "cluster", "version": 12},
         "at_ms": int(time.time() * 1_000),
         "draining": False,
         "in_flight": sum(row["in_flight"] for row in rows),

@@ -45,6 +45,12 @@ const choose = (name, value, choices, change) => html`<label class="setting">
   </select>
 </label>`;
 
+/** Where the router has its tenants, pools and queue from. */
+function sourceOf({ follow, version }) {
+  if (follow === "file") return "follows its own file";
+  return version ? `has configuration version ${version}` : "has no configuration yet";
+}
+
 /** Gives the focus to the way back from a decision, else to the view's table, else to the view's link. */
 function focusView() {
   const target = document.querySelector(".page .back, .page table") ?? document.querySelector("nav [aria-current]");
@@ -189,7 +195,7 @@ class App extends Component {
     return html`<${Fragment}>
       <header>
         <h1><img src="console/icon.svg" alt="" width="20" height="20" />Cairn</h1>
-        <span class="router" title=${`Version ${fleet.version}`}>${fleet.router}</span>
+        <span class="router" title=${`Release ${fleet.version}`}>${fleet.router}</span>
         <nav aria-label="Views">
           ${VIEWS.map(([name, label], at) => html`<a href=${`#${name}`} aria-current=${name === view ? "page" : undefined} title=${`Key ${at + 1}`}>${label}</a>`)}
         </nav>
@@ -204,6 +210,7 @@ class App extends Component {
         <p class="hint scope">
           <b>Requests, latencies, savings and the queue are only those of this router${fleet.other_routers > 0 && `, 1 of ${count(fleet.other_routers + 1)}`}.</b>
           ${" "}Workers and caches are the whole fleet's. <code>cairn report</code> adds up all routers.
+          ${" "}This router ${sourceOf(fleet.configuration)}.
         </p>
         ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
           <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />

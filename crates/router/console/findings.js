@@ -5,7 +5,8 @@ import { html } from "./html.js";
 const SHOWN_MAX = 3;
 const LABELS = { error: "Error", warning: "Warning", note: "Note" };
 
-const place = (found) => found.worker || (found.pool && `Pool ${found.pool}`) || "Router";
+// Behind a load balancer, the page's own address doesn't say which router to correct.
+const place = (found) => found.worker || (found.pool ? `Pool ${found.pool}` : `Router ${found.router}`);
 
 export const Finding = ({ found }) => html`<p class="alert ${found.severity}" role="status">
   <b>${LABELS[found.severity]}</b>${place(found)}: ${found.problem} [${found.check}]

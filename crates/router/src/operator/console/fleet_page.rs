@@ -23,6 +23,8 @@ struct Page<'a> {
     /// Whether the history leaves out the TTFT of a class.
     has_batch_class: bool,
     version: &'static str,
+    /// The source of the router's tenants, pools and queue, and its version of the cluster's.
+    configuration: serde_json::Value,
     at_ms: u64,
     draining: bool,
     in_flight: usize,
@@ -164,7 +166,8 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             .filter(|router| router.name != operator.name)
             .count(),
         has_batch_class: operator.metrics.traffic.has_batch_class(),
-        version: env!("CARGO_PKG_VERSION"),
+        version: cairn_telemetry::RELEASE,
+        configuration: crate::operator::findings::configuration::to_json(operator),
         at_ms,
         draining: operator.admission.is_draining(),
         in_flight: operator.admission.in_flight(),
