@@ -9,6 +9,7 @@ import re
 import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from reference_fleet import Fleet
 from traffic import Traffic
@@ -80,6 +81,21 @@ def lost_quorum(fleet: Fleet, _: Traffic) -> Symptom:
     return Symptom("CairnIndexWithoutQuorum", "Start the missing index nodes", pages=True)
 
 
+def cut_off_router(fleet: Fleet, traffic: Traffic) -> Symptom:
+    """A router restarts, and reaches no index node. It serves with the configuration on its disk."""
+    traffic.routers.remove("router-a")
+    fleet.stop("router-a")
+    settings = fleet.settings["router-a"]
+    settings["index"] = [f"https://{fleet.dead_end}"]
+    Path(settings["data_dir"], "index-members").unlink(missing_ok=True)
+    fleet.start("router-a")
+    fleet.wait_for_routers()
+    traffic.routers.append("router-a")
+    url = fleet.url("router-a")
+    cause = "(?s)misses revoked keys.*stays at version 1 .*" + finding("cluster_configuration", url)
+    return Symptom("CairnRouterCutOff", cause, {"instance": url.removeprefix("https://")})
+
+
 def dead_router(fleet: Fleet, traffic: Traffic) -> Symptom:
     traffic.routers.remove("router-b")
     fleet.kill("router-b")
@@ -108,6 +124,6 @@ FAULTS: dict[str, Callable[[Fleet, Traffic], Symptom]] = {
     fault.__name__: fault
     for fault in (
         *(dead_engine, slow_engine, hung_engine, cut_streams, lost_events, broken_transfers),
-        *(full_tier, lost_quorum, dead_router, invalid_certificate, late_class, changing_prompt),
+        *(full_tier, lost_quorum, cut_off_router, dead_router, invalid_certificate, late_class, changing_prompt),
     )
 }

@@ -1,8 +1,7 @@
 """The reference fleet: all that a large user turns on together, with simulated engines.
 
 `cairn config` writes the files of three hosts, as in docs/deployment.md. Here they share loopback, so paths and ports are replaced.
-The routers follow the cluster.
-Clients reach the routers through Envoy, which speaks HTTP/2 to them.
+The routers get their tenants, pools and queue from `cairn apply`. Clients reach the routers through Envoy, which speaks HTTP/2 to them.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ import signal
 import ssl
 import subprocess
 import tomllib
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -51,6 +51,7 @@ QUEUE = {
     "class_targets": {"voice": {"target_ttft_ms": 3_000}, "batch": {"target_ttft_ms": 0, "target_tpot_ms": 0}},
     "service_tiers": {"flex": "batch"},
 }
+POOLS = [{"name": "chat", "aliases": ["assistant"]}]
 TEAMS: dict[str, dict[str, Any]] = {"support": {"highest_class": 10, "models": ["chat"]}, "research": {}}
 
 
@@ -74,7 +75,9 @@ class Fleet:
         self.processes: dict[str, Role] = {}
         self.keys = {team: secrets.token_hex(16) for team in TEAMS}
         self._ports = {f"{name}-{host}": Port() for name in (*PORTS, *ROLES) for host in HOSTS}
-        for port in self._ports.values():
+        # The fleet holds this address, and nothing listens there.
+        self.dead_end = Port()
+        for port in (*self._ports.values(), self.dead_end):
             stack.callback(port.release)
         self.jaeger = Jaeger(folder, stack) if os.environ.get("JAEGER_BIN") else None
         self._generate()
@@ -83,8 +86,7 @@ class Fleet:
         for kinds in (("index", *ROLES), ("agent", "router")):
             with ThreadPoolExecutor(len(self.settings)) as pool:
                 list(pool.map(self.start, [name for name in self.settings if name.startswith(kinds)]))
-        applied = self.cairn("apply", str(self.files / "fleet.toml"))
-        assert applied.status == 0, applied.text
+        self.apply()
         self.wait_for_routers()
         routers = {f"router-{host}": str(self._ports[f"router-{host}"]) for host in ROUTER_HOSTS}
         self.gateway = Http2Gateway(folder, routers, self.files / "ca.pem")
@@ -127,6 +129,13 @@ class Fleet:
         assert outcome.status == 0, outcome.text
         return json.loads(outcome.text)
 
+    def apply(self, **sections: object) -> None:
+        """Applies the fleet's configuration, with these sections instead of the usual ones."""
+        tenants = [{"name": team, "api_key_file": f"{team}.key", **more} for team, more in TEAMS.items()]
+        (self.files / "fleet.toml").write_text(toml({"tenant": tenants, "pool": POOLS, "queue": QUEUE} | sections))
+        outcome = self.cairn("apply", str(self.files / "fleet.toml"))
+        assert outcome.status == 0, outcome.text
+
     def doctor(self) -> Outcome:
         return self.cairn("doctor", "--engine-api-key-file", str(self.files / "engine-key"))
 
@@ -138,10 +147,14 @@ class Fleet:
             return json.load(response)
 
     def wait_for_routers(self) -> None:
-        """Waits until each router sends requests to all running engines."""
+        """Waits until each router is ready, as a load balancer does, and sends requests to all running engines."""
         engines = {self.url(name) for name in self.processes if name.startswith(tuple(ROLES))}
 
         def reaches_all(router: str) -> bool:
+            try:
+                urllib.request.urlopen(f"{self.url(router)}/readyz", timeout=HANG_SECONDS, context=self.tls).close()
+            except urllib.error.HTTPError:
+                return False
             return engines <= {worker["engine_url"] for worker in self.page(router, "/cairn/status")["workers"] if worker["eligible"]}
 
         wait_until("the routers reach all engines", lambda: all(reaches_all(f"router-{host}") for host in ROUTER_HOSTS), pause=0.5)
@@ -161,8 +174,6 @@ class Fleet:
         (self.files / "prometheus/targets.json").write_text(json.dumps(targets))
         for team, key in self.keys.items():
             (self.files / f"{team}.key").write_text(key)
-        tenants = [{"name": team, "api_key_file": f"{team}.key", **more} for team, more in TEAMS.items()]
-        (self.files / "fleet.toml").write_text(toml({"queue": QUEUE, "tenant": tenants}))
         for host in HOSTS:
             self._configure(host)
 

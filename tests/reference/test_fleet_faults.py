@@ -42,3 +42,5 @@ def test_alert_leads_to_the_cause(fault, tmp_path):
         print(*(labels for labels, _ in fired), sep="\n")
         assert symptom.pages or [labels for labels, _ in fired if labels["severity"] == "critical"] == []
         assert [labels for labels, _ in fired if labels.get("check", "").startswith("lost_hits")] == []
+        # Routers that lose the index have an alert of their own, which these two would repeat.
+        assert [labels for labels, _ in fired if {"CairnRouterViewStale", "cluster_configuration"} & set(labels.values())] == []

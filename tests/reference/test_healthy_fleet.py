@@ -1,6 +1,6 @@
 """The healthy reference fleet is silent, and its figures agree with its clients'.
 
-All tests share one fleet, and the last two change it. Prometheus has the alert rules as we ship them.
+All tests share one fleet, and the last three change it. Prometheus has the alert rules as we ship them.
 """
 
 import json
@@ -249,6 +249,17 @@ def test_trace_has_what_the_client_saw(fleet, traffic):
     assert (span["cairn.request_id"], span["cairn.tenant"], span["pool"]) == (exchange.id, "support", "chat")
     assert (int(span["gen_ai.usage.input_tokens"]), int(span["gen_ai.usage.output_tokens"])) == (exchange.prompt_tokens, 20)
     assert 0 < float(span["gen_ai.response.time_to_first_chunk"]) <= exchange.ttft
+
+
+def test_new_slo_is_silent(fleet, traffic):
+    fleet.apply(queue=QUEUE | {"target_ttft_ms": 30_000})
+
+    @soon
+    def routers_serve_with_it():
+        assert [value for _, value in fleet.prometheus.query("cairn_router_configuration_version")] == [2, 2]
+        assert [value for _, value in fleet.prometheus.query('cairn_router_ttft_slo_seconds{pool="coder"}')] == [30, 30]
+
+    assert_silent(fleet, traffic)
 
 
 def test_rolling_restart_is_silent(fleet, traffic):

@@ -37,6 +37,7 @@ class Workload:
     output_tokens: int
     pause_seconds: float
     system_prompt_has_time: bool = False
+    alias: str = ""
 
     def labels(self) -> dict[str, str]:
         """How metrics and commands name these requests."""
@@ -47,7 +48,7 @@ def workloads() -> dict[str, Workload]:
     return {
         "chat": Workload("support", "chat", "", 4, 6, 200, 100, 24, 1.5),
         "readers": Workload("support", "chat", "", 6, 4, 20, 400, 24, 30.0),
-        "voice": Workload("support", "chat", "voice", 2, 1, 20, 10, 10, 4.0),
+        "voice": Workload("support", "chat", "voice", 2, 1, 20, 10, 10, 4.0, alias="assistant"),
         "agents": Workload("research", "coder", "", 4, 4, 200, 600, 48, 1.0),
         # The job keeps more requests open than the engines have slots.
         "job": Workload("research", "chat", "batch", 40, 1, 20, 30, 200, 0.0),
@@ -108,7 +109,7 @@ class Traffic:
         exchange = Exchange(workload, routers[number % len(routers)], f"request-{number}")
         headers = {"authorization": f"Bearer {self.fleet.keys[workload.team]}", "content-type": "application/json"}
         headers |= {"x-request-id": exchange.id, ROUTER_HEADER: exchange.router}
-        body = {"model": workload.model, "messages": messages, "max_tokens": output_tokens, "ignore_eos": True}
+        body = {"model": workload.alias or workload.model, "messages": messages, "max_tokens": output_tokens, "ignore_eos": True}
         body |= {"stream": True, "stream_options": {"include_usage": True}}
         if workload.priority_class == "batch":
             body["service_tier"] = "flex"
