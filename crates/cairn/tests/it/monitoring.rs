@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 /// The sources that register metrics, with the prefix of the metric names.
-const REGISTERED: [(&str, &str); 13] = [
+const REGISTERED: [(&str, &str); 14] = [
     ("", include_str!("../../../telemetry/src/exporter/losses.rs")),
     (
         "cairn_router_",
@@ -26,6 +26,7 @@ const REGISTERED: [(&str, &str); 13] = [
     ("", include_str!("../../../tier/src/metrics.rs")),
     ("", include_str!("../../../telemetry/src/credential_metrics.rs")),
     ("", include_str!("../../../telemetry/src/log_queue.rs")),
+    ("", include_str!("../../../telemetry/src/metrics.rs")),
 ];
 
 /// The names that a source registers: the first texts in calls of these functions.
