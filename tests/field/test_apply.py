@@ -85,6 +85,14 @@ def test_tenant_keeps_its_caches_but_a_deleted_name_does_not(today, cluster):
     assert salt(cluster, router, key) != before
 
 
+def test_router_serves_its_tenants_until_it_restarts_to_follow(today, cluster):
+    a, key = tenant(today, "a")
+    router = today.router_of(cluster.index, [cluster.engine], tenant=[a], data_dir=str(today.folder / "one"))
+    change(router, tenant=[], follow="cluster")
+    wait_until("the finding", lambda: "because follow has changed" in problems(router, "unapplied_change"))
+    assert statuses(router, key, {}) == [200, 401]
+
+
 def test_no_apply_opens_a_router(today, cluster):
     [router], (a, _) = cluster.serving("one"), tenant(today, "a")
     cluster.apply()

@@ -47,7 +47,7 @@ enum Command {
     Calibrate(calibrate::CalibrateArgs),
     /// Let Cairn and your present router take turns on one fleet, and compare their SLO attainment. Cairn can leave engines unused.
     Trial(Box<operator::TrialArgs>),
-    /// Write the configuration, tokens and certificates of a cluster on several hosts.
+    /// Write the configuration, tokens and certificates of a cluster on several hosts, or check files without a cluster.
     Config(operator::ConfigArgs),
     /// Run an index node, or save and restore the index.
     Index(operator::IndexArgs),

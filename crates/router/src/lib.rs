@@ -72,4 +72,4 @@ pub use config::{
 pub use live::files::listed_tenants;
 pub use live::{document, stays_closed};
 pub use operator::pool_summaries::pool_summary_json;
-pub use start::{Running, StartError, check, start};
+pub use start::{Running, StartError, check, check_settings, start};

@@ -241,11 +241,7 @@ async fn open_picker(
 /// # Errors
 /// As [`start`].
 pub fn check(config: &Config) -> Result<(), StartError> {
-    config.validate()?;
-    check_listen(config)?;
-    if let Ok(address) = config.metrics_listen.parse() {
-        config.security.check_metrics_bind(address)?;
-    }
+    check_addresses(config)?;
     let credentials = load_credentials(config)?;
     if let Ok(address) = config.metrics_listen.parse() {
         credentials.operators_guard(address)?;
@@ -255,6 +251,30 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     let (_, files) = build(config.clone(), &credentials)?;
     for (i, problem) in files.iter().flat_map(FileSource::tolerated_problems).enumerate() {
         ConfigWarning::new(format!("tenants, problem {}", i + 1), problem, "the other tenants work").report();
+    }
+    Ok(())
+}
+
+/// Like [`check`], but needs no file that the configuration names.
+///
+/// # Errors
+/// As [`start`].
+pub fn check_settings(config: &Config) -> Result<(), StartError> {
+    check_addresses(config)?;
+    config.effective_security().validate()?;
+    config.validate_sources()?;
+    let warnings = config.clone().with_training_defaults().correct_sections().into_iter();
+    let warnings = warnings.chain(crate::config::TenantConfig::warnings(&config.tenant));
+    let warnings = warnings.chain(config.class_warnings(&config.tenant));
+    warnings.for_each(ConfigWarning::report);
+    Ok(())
+}
+
+fn check_addresses(config: &Config) -> Result<(), StartError> {
+    config.validate()?;
+    check_listen(config)?;
+    if let Ok(address) = config.metrics_listen.parse() {
+        config.security.check_metrics_bind(address)?;
     }
     Ok(())
 }

@@ -2,11 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, ensure};
-use cairn_cli::{config_file, settings};
+use anyhow::anyhow;
 use cairn_proto::v1::{self, ConfigurationRequest};
 use cairn_router::document::{FleetConfig, Keys, Settings};
-use cairn_telemetry::{ConfigWarning, config_text};
 
 use crate::inspect::IndexAccess;
 
@@ -27,21 +25,10 @@ pub(super) struct File {
 impl File {
     /// Reads and validates the file, but none that it names.
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = config_file::text(path)?;
-        // A failed generator leaves an empty file, which would delete all tenants.
-        ensure!(
-            !text.trim().is_empty(),
-            "{} is empty; for a configuration without any section, leave a comment",
-            path.display()
-        );
-        config_text::warnings(&text).into_iter().for_each(ConfigWarning::report);
-        let invalid = || format!("{} is invalid", path.display());
-        let config: FleetConfig = config_file::parse(&text, &settings::commented::<FleetConfig>())
-            .with_context(|| format!("{}; it takes the sections [[tenant]], [[pool]] and [queue]", invalid()))?;
-        config.validate().with_context(invalid)?;
+        let (config, written) = cairn_roles::read_fleet(path)?;
         Ok(Self {
             path: path.to_owned(),
-            written: text.parse()?,
+            written,
             config,
         })
     }

@@ -181,16 +181,7 @@ impl Role for RouterRole {
     }
 
     fn check_settings(config: &Self::Config) -> anyhow::Result<()> {
-        config.validate()?;
-        config.security.validate()?;
-        // Networks guard the port of a trainer's router.
-        if !config.training.enabled {
-            config.security.check_bind(config.listen.parse()?)?;
-        }
-        if let Ok(address) = config.metrics_listen.parse() {
-            config.security.check_metrics_bind(address)?;
-        }
-        Ok(())
+        Ok(cairn_router::check_settings(config)?)
     }
 
     fn check(config: Self::Config) -> anyhow::Result<()> {

@@ -2,9 +2,9 @@
 
 use cairn_proto::v1::admin_server::{Admin, AdminServer};
 use cairn_proto::v1::{
-    AddMemberRequest, DrainReply, DrainRequest, Member, MembersReply, MembersRequest, RemoveMemberRequest,
-    ReplaceMemberRequest, SetPolicyReply, SetPolicyRequest, SnapshotReply, SnapshotRequest, StatusReply, StatusRequest,
-    UpdateMemberRequest,
+    AddMemberRequest, ConfigurationReply, ConfigurationRequest, DrainReply, DrainRequest, HistoryReply, HistoryRequest,
+    Member, MembersReply, MembersRequest, RemoveMemberRequest, ReplaceMemberRequest, RoutersReply, RoutersRequest,
+    SetPolicyReply, SetPolicyRequest, SnapshotReply, SnapshotRequest, StatusReply, StatusRequest, UpdateMemberRequest,
 };
 use cairn_testkit::{eventually_blocking, free_port};
 use tonic::{Request, Response, Status};

@@ -178,6 +178,16 @@ impl OwnFile {
             tenants_file_fault: file.fault(),
             ..Obstacles::default()
         };
+        // The tenants are on their way to the cluster, and must be served until the restart.
+        if own
+            .parsed
+            .as_ref()
+            .is_ok_and(|config| config.follow != self.at_start.follow)
+        {
+            obstacles.restart = Some(Restart::Setting("follow"));
+            obstacles.sections_differ = true;
+            return obstacles;
+        }
         if own.parsed.as_ref().is_ok_and(|config| !config.has_tenants()) && are_keys_required {
             lists.own.clear();
             lists.tenants_file.clear();
@@ -324,7 +334,6 @@ fn changed_setting(old: &Config, new: &Config) -> Option<&'static str> {
             old.security.tls_client_ca_file != new.security.tls_client_ca_file,
         ),
         ("training.enabled", old.training.enabled != new.training.enabled),
-        ("follow", old.follow != new.follow),
         ("aliases_file", old.aliases_file != new.aliases_file),
         ("source_file", old.source_file != new.source_file),
     ];
