@@ -92,9 +92,9 @@ impl Registry {
             let mut is_needed = ids.is_empty() && (drain.is_whole || !drain.ranks.is_empty());
             for id in &ids {
                 let worker = self.workers.get_mut(id).expect("it was just found");
-                let is_covered = drain.covers(worker.spec.rank);
-                worker.draining = is_covered || worker.spec.description.is_leaving;
-                is_needed |= is_covered;
+                worker.draining = drain.covers(worker.spec.rank) || worker.spec.description.is_leaving;
+                // Some of the engine's ranks may be absent.
+                is_needed = is_needed || (0..worker.spec.ranks).any(|rank| drain.covers(rank));
             }
             if is_needed {
                 self.drains.insert(url, drain);

@@ -87,7 +87,7 @@ impl IndexState {
             Command::SetPolicy { pool, policy } => self.set_policy(pool, policy),
             Command::SetFeatureLevel { level } => {
                 if *level > self.registry.feature_level {
-                    if (self.registry.feature_level..=*level).contains(&FeatureLevel::OPERATIONS) {
+                    if self.registry.feature_level < FeatureLevel::OPERATIONS && *level >= FeatureLevel::OPERATIONS {
                         self.registry.adopt_drains();
                     }
                     self.registry.feature_level = *level;

@@ -6,8 +6,8 @@ use crate::support::*;
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
 use cairn_index::codec::{DecodeError, decode_command, decode_snapshot, encode_command};
 use cairn_index::{
-    Batch, Command, DegradedReason, HolderId, Incarnation, IndexState, LogIndex, Op, Packed, Seq, SourceId, SyncState,
-    WorkerId,
+    Batch, CONFIGURATION_BYTES_MAX, Change, Command, DegradedReason, Effect, HolderId, Incarnation, IndexState,
+    LogIndex, Op, Packed, Seq, SourceId, SyncState, WorkerId,
 };
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
@@ -49,6 +49,34 @@ fn any_op() -> impl Strategy<Value = Op> {
     ]
 }
 
+fn any_operation() -> impl Strategy<Value = Command> {
+    const TEXT: &str = "\\PC{0,20}";
+    let change = (any::<u64>(), TEXT, TEXT, TEXT, any::<u64>());
+    let change = change.prop_map(|(at_ms, author, action, detail, version)| Change {
+        at_ms,
+        author,
+        action,
+        detail,
+        version,
+    });
+    let drain = (prop::collection::vec(TEXT, 0..4), any::<Option<u32>>(), any::<bool>());
+    let configure = |[replaces, settings_bytes, checksum]: [u64; 3]| Effect::Configure {
+        replaces,
+        settings_bytes,
+        checksum,
+    };
+    let effect = prop_oneof![
+        Just(Effect::None),
+        (TEXT, TEXT).prop_map(|(pool, policy)| Effect::Policy { pool, policy }),
+        drain.prop_map(|(engines, rank, undo)| Effect::Drain { engines, rank, undo }),
+        any::<[u64; 3]>().prop_map(configure),
+    ];
+    prop_oneof![
+        (change, effect).prop_map(|(change, effect)| Command::Operate { change, effect }),
+        any::<(usize, Vec<u8>)>().prop_map(|(offset, bytes)| stage(offset, &bytes)),
+    ]
+}
+
 fn any_command() -> impl Strategy<Value = Command> {
     let batch = (
         any::<u32>(),
@@ -87,6 +115,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             draining
         }),
         ("[a-z]{0,9}", "[a-z]{0,9}").prop_map(|(pool, policy)| Command::SetPolicy { pool, policy }),
+        any_operation(),
     ]
 }
 
@@ -153,6 +182,32 @@ fn excessive_lengths_are_rejected() {
         decode_command(&[1, 99]),
         Err(DecodeError::Tag { tag: 99, .. })
     ));
+}
+
+#[test]
+fn staged_part_reserves_no_memory_for_missing_bytes() {
+    let whole = encode_command(&stage(0, &vec![0; CONFIGURATION_BYTES_MAX]));
+    let decoded = heap::within(heap::memory_for(&whole[..20]), || decode_command(&whole[..20]));
+    assert!(matches!(decoded, Err(DecodeError::Truncated(_))));
+    let longer = encode_command(&stage(0, &vec![0; CONFIGURATION_BYTES_MAX + 1]));
+    assert!(matches!(decode_command(&longer), Err(DecodeError::TooLong { .. })));
+}
+
+#[test]
+fn damaged_changes_of_operators_are_rejected_in_a_snapshot() {
+    let mut state = latest_state();
+    register(&mut state, spec(1));
+    add_operations(&mut state);
+    let bytes = snapshot(&state);
+    for at in 0..bytes.len() {
+        assert!(decode_snapshot(&bytes[..at]).is_err(), "truncated at {at}");
+        for bits in [1, 0x80, 0xff] {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= bits;
+            let decoded = heap::within(heap::memory_for(&damaged), || decode_snapshot(&damaged[..]));
+            assert!(decoded.is_err(), "flip at {at}");
+        }
+    }
 }
 
 /// Random commands, most of which are valid for the state.

@@ -110,6 +110,7 @@ fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
         lockstep: lockstep(has("lockstep"), has("group")),
         stages: if has("stages") { 4 } else { 1 },
         followers: if has("followers") { followers() } else { Vec::new() },
+        pod: None,
         is_leaving: has("leaving"),
     };
     // The file's engines with all parameters have only the followers that end within 896 bytes.
@@ -181,6 +182,23 @@ fn facts_from_events_displace_no_follower() {
     let listed = spec.description.followers.clone();
     spec.describe(|description| (description.reuse, description.notes) = (REUSE, NOTES));
     assert_eq!(received(spec.description.kind_text(), None).followers, listed);
+}
+
+#[test]
+fn pod_is_read_as_written_and_needs_a_number() {
+    for pod in [0, 0xab, u64::MAX] {
+        let mut spec = engine("vllm", Role::Both, |_| true);
+        spec.describe(|description| description.pod = Some(pod));
+        let text = spec.description.kind_text();
+        assert!(
+            text.contains(&format!("; pod={pod:016x};")) && text.len() <= 1_024,
+            "{text}"
+        );
+        assert_eq!(received(text, None).pod, Some(pod));
+    }
+    for text in ["vllm", "vllm; pod", "vllm; pod=", "vllm; pod=xyz"] {
+        assert_eq!(received(text, None).pod, None, "{text}");
+    }
 }
 
 #[test]

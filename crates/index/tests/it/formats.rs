@@ -3,13 +3,14 @@
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
 use cairn_index::codec::{check_supported, decode_command, decode_snapshot, encode_command};
 use cairn_index::{
-    Batch, Command, FeatureLevel, HolderId, Incarnation, IndexState, LogIndex, Reach, Reply, Seq, SourceId, Tier,
+    Batch, Command, Effect, FeatureLevel, HolderId, Incarnation, IndexState, LogIndex, Reach, Reply, Seq, SourceId,
+    Tier,
 };
 use cairn_testkit::{assert_contains, golden};
 
 use crate::support::{self, ops, spec, store_spec};
 
-/// A state with one source that holds a chain of blocks, and with a store if the level allows it.
+/// A state with one source that holds a chain of blocks, and with the stores and operators' changes that the level allows.
 fn state(level: FeatureLevel) -> IndexState {
     let mut state = IndexState::new();
     let store = ops::store(
@@ -44,6 +45,9 @@ fn state(level: FeatureLevel) -> IndexState {
         let spec = store_spec(2, 256, Tier::Cpu, Reach::Host("host-1".into()));
         support::register(&mut state, spec);
     }
+    if level >= FeatureLevel::OPERATIONS {
+        support::add_operations(&mut state);
+    }
     state
 }
 
@@ -53,12 +57,14 @@ fn snapshots_of_all_versions_are_read_and_written_unchanged() {
         (1, FeatureLevel::FIRST),
         (2, FeatureLevel(1)),
         (3, FeatureLevel::STORES),
+        (4, FeatureLevel::OPERATIONS),
     ] {
         let (state, written) = (state(level), support::snapshot(&state(level)));
         golden(format!("tests/golden/snapshot_v{version}.bin"), &written);
         assert_eq!(written[8], version);
         let read = decode_snapshot(&written[..]).unwrap();
         assert_eq!(read.digest(), state.digest());
+        assert_eq!(read.registry(), state.registry());
         assert_eq!(read.registry().feature_level, level);
     }
 }
@@ -90,4 +96,34 @@ fn registration_of_a_store_is_written_unchanged() {
     let written = encode_command(&command);
     golden("tests/golden/register_store.bin", &written);
     assert_eq!(decode_command(&written).unwrap(), command);
+}
+
+#[test]
+fn commands_of_operators_are_written_unchanged() {
+    let policy = Effect::Policy {
+        pool: "llama".into(),
+        policy: "random".into(),
+    };
+    let drain = Effect::Drain {
+        engines: vec!["http://a:8000".into(), "http://b:8000".into()],
+        rank: Some(300),
+        undo: true,
+    };
+    let commands = [
+        ("record", support::operate(1_800_000_000_000, Effect::None)),
+        ("policy", support::operate(1, policy)),
+        ("drain", support::operate(2, drain)),
+        ("stage", support::stage(196_608, b"settings and keys")),
+        ("configure", support::commit(3, 4, b"settings", b"keys")),
+    ];
+    for (name, command) in commands {
+        let written = encode_command(&command);
+        golden(format!("tests/golden/operate_{name}.bin"), &written);
+        check_supported(&written).unwrap();
+        assert_eq!(decode_command(&written).unwrap(), command);
+        assert!(
+            (0..written.len()).all(|end| decode_command(&written[..end]).is_err()),
+            "{name}"
+        );
+    }
 }

@@ -3,8 +3,10 @@
 
 mod bounds;
 mod codec;
+mod configuration;
 mod descriptions;
 mod directories;
+mod drains;
 mod formats;
 mod hostile;
 mod overlap;

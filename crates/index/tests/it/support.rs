@@ -2,8 +2,8 @@
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{
-    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, IndexState, LogIndex, Op, Packed, Reach, Reply,
-    Role, Seq, SourceSpec, Tier, WorkerSpec,
+    Batch, BatchOutcome, Change, Command, Configurations, Effect, FeatureLevel, HolderId, HolderSpec, IndexState,
+    LogIndex, Op, Packed, Reach, Reply, Role, Sealed, Seq, SourceSpec, Tier, WorkerSpec,
 };
 pub use cairn_testkit::ops;
 use cairn_testkit::sources;
@@ -78,4 +78,66 @@ pub const ROOT: BlockKey = BlockKey(1);
 
 pub fn store(holder: HolderId, keys: &[BlockKey]) -> Op {
     ops::store(holder, ROOT, Depth(0), 0, keys.to_vec())
+}
+
+/// A change by the author `ann`.
+pub fn operate(at_ms: u64, effect: Effect) -> Command {
+    let change = Change {
+        at_ms,
+        author: "ann".into(),
+        action: "action".into(),
+        detail: "detail".into(),
+        version: 0,
+    };
+    Command::Operate { change, effect }
+}
+
+pub fn stage(offset: usize, bytes: &[u8]) -> Command {
+    Command::Stage {
+        offset: offset as u64,
+        part: Sealed::new(bytes),
+    }
+}
+
+/// The command that makes a version of these bytes, once they are staged.
+pub fn commit(at_ms: u64, replaces: u64, settings: &[u8], keys: &[u8]) -> Command {
+    let effect = Effect::Configure {
+        replaces,
+        settings_bytes: settings.len() as u64,
+        checksum: Configurations::checksum(&[settings, keys].concat()),
+    };
+    operate(at_ms, effect)
+}
+
+/// Makes the next version of the configuration.
+pub fn configure(state: &mut IndexState, at_ms: u64, settings: &[u8], keys: &[u8]) {
+    let replaces = state.registry().configurations.present_number();
+    for command in [
+        stage(0, &[settings, keys].concat()),
+        commit(at_ms, replaces, settings, keys),
+    ] {
+        assert_eq!(sources::apply(state, &command), Reply::Done);
+    }
+}
+
+/// Adds something of each kind that [`FeatureLevel::OPERATIONS`] stores. The engine `spec(1)` must be registered.
+pub fn add_operations(state: &mut IndexState) {
+    configure(state, 1_800_000_000_000, b"first settings", b"first keys");
+    configure(state, 1_800_000_000_000, b"second settings", b"second keys");
+    let mut in_pod = spec(3);
+    in_pod.worker.describe(|description| description.pod = Some(u64::MAX));
+    let in_pod = register(state, in_pod);
+    let drain = |number, rank| Effect::Drain {
+        engines: vec![spec(number).worker.engine_url],
+        rank,
+        undo: false,
+    };
+    for command in [
+        operate(1, drain(1, Some(0))),
+        operate(2, drain(3, None)),
+        in_pod.remove(),
+        stage(0, b"third"),
+    ] {
+        assert_eq!(sources::apply(state, &command), Reply::Done);
+    }
 }
