@@ -1,15 +1,18 @@
 //! Commits the changes of operators. Each leaves one log line on the leader, and one entry in the history.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cairn_index::{Change, Command, Effect, FeatureLevel, Reply};
 use cairn_proto::{v1, with_author};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::node::Node;
 
 /// Routers that report the same change within this time report one change.
 const SAME_CHANGE_MS: u64 = 10_000;
+/// Longest wait for a leader that lists a change. It is below [`SAME_CHANGE_MS`], so a retry makes no second entry.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(7);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A change that happens now.
 pub(crate) fn change(author: &str, action: &str, detail: &str) -> Change {
@@ -56,6 +59,11 @@ impl Node {
 
     /// Lists a change that has happened outside of the index's state. This node must lead.
     pub(crate) async fn record_as_leader(&self, change: Change) -> Result<(), Status> {
+        // A removed leader still leads for a moment, but would never learn of the commit.
+        let view = self.consensus.view();
+        if view.member(view.node).is_none_or(|own| !own.voter) {
+            return Err(Status::unavailable("this node was removed; retry"));
+        }
         if !self.keeps_history().await? {
             log(&change);
             return Ok(());
@@ -74,29 +82,44 @@ impl Node {
         Ok(())
     }
 
-    /// Has the leader list a change. A leader that has just removed itself asks the remaining members.
+    /// Has the leader list a change. If the leader has just removed itself, this waits for the next one.
     pub(crate) async fn record(&self, change: Change) {
-        let leads = self.current_leadership().leads;
-        if leads && self.record_as_leader(change.clone()).await.is_ok() {
-            return;
+        let recording = async {
+            loop {
+                match self.try_to_record(&change).await {
+                    Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(RETRY_INTERVAL).await,
+                    result => return result.is_ok(),
+                }
+            }
+        };
+        if tokio::time::timeout(RECORD_TIMEOUT, recording).await != Ok(true) {
+            log(&change);
+            tracing::warn!(
+                action = change.action,
+                "no leader has confirmed this change, so the history may lack it"
+            );
+        }
+    }
+
+    /// Tries this node, and then the other members.
+    async fn try_to_record(&self, change: &Change) -> Result<(), Status> {
+        let mut result = Err(Status::unavailable("no leader is known"));
+        if self.current_leadership().leads {
+            result = self.record_as_leader(change.clone()).await;
         }
 
         let view = self.consensus.view();
         for member in view.members.iter().filter(|member| member.id != view.node) {
+            if result.is_ok() {
+                break;
+            }
             let request = Request::new(v1::RecordRequest {
                 action: change.action.clone(),
                 detail: change.detail.clone(),
             });
-            if let Ok(mut client) = self.peers.configure(&self.peers.address_of(&member.peer))
-                && client.record(with_author(request, &change.author)).await.is_ok()
-            {
-                return;
-            }
+            let mut client = self.peers.configure(&self.peers.address_of(&member.peer))?;
+            result = client.record(with_author(request, &change.author)).await.map(drop);
         }
-        log(&change);
-        tracing::warn!(
-            action = change.action,
-            "no leader could be reached, so the history lacks this change"
-        );
+        result
     }
 }

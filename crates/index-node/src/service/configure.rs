@@ -105,6 +105,12 @@ impl Service {
                 present.author, present.stamp.number
             )));
         }
+        if request.replaces != before.present_number() {
+            return Err(Status::aborted(format!(
+                "the index has no version {}, as after a restore, so nothing was changed; apply the file as the first version",
+                request.replaces
+            )));
+        }
 
         let interrupted = || Status::unavailable("another apply has interrupted this one; retry");
         for (number, part) in bytes.chunks(PART_BYTES).enumerate() {

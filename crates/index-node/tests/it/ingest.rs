@@ -217,6 +217,7 @@ async fn any_node_accepts_drains_and_policies() {
     let follower = cluster.follower().await;
     let mut client = admin(&addresses[follower]);
     let mut drain = v1::DrainRequest {
+        more_engines: Vec::new(),
         engine_url: "http://a:8000/".to_owned(),
         rank: 0,
         all_ranks: false,

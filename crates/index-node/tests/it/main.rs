@@ -3,9 +3,11 @@
 
 mod agent;
 mod child;
+mod configuration;
 mod faults;
 mod feed;
 mod harness;
+mod history;
 mod ingest;
 mod leaving;
 mod lmcache;
