@@ -96,6 +96,31 @@ async fn new_pod_at_the_same_address_does_not_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn registration_tells_pods_apart_by_their_uid() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let (engine, dir) = (engines(1).await.remove(0), tempfile::tempdir().unwrap());
+    let pod = || index.workers().first()?.description.pod;
+    kubernetes.put("a", engine.addr.port(), |_| ());
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    let first = eventually("a worker with its Pod", async || pod()).await;
+
+    agent.stop().await;
+    let registrations = index.world.lock().registrations.len();
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    eventually("another registration", async || {
+        index.world.lock().registrations.len() > registrations
+    })
+    .await;
+    assert_eq!(pod(), Some(first));
+
+    // A StatefulSet's next Pod has the same name.
+    kubernetes.delete("a");
+    kubernetes.put("a", engine.addr.port(), |pod| pod["metadata"]["uid"] = json!("next"));
+    eventually("the next Pod", async || pod().is_some_and(|pod| pod != first)).await;
+    agent.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn label_takes_a_pod_out_of_service_until_it_is_removed() {
     let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
     let (engine, dir) = (engines(1).await.remove(0), tempfile::tempdir().unwrap());
