@@ -364,6 +364,7 @@ impl Simulation {
                 );
             }
         }
+        self.check_versions_at_the_end();
         if let Some(call) = self.fleet.open.first().map(|call| &self.fleet.calls[*call]) {
             self.violated("INV-13", format!("{call} never finished: {}", call.history()));
         }

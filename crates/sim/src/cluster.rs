@@ -349,6 +349,7 @@ impl Simulation {
         self.cluster.digests.push(digest);
         self.record("entry committed", &[index.0, digest.0]);
         self.check_entry(command, &reply, &before);
+        self.check_new_version(command, &reply);
         if let Some(removed) = removed {
             self.check_removed(&removed);
         }

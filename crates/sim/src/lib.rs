@@ -13,6 +13,7 @@ mod agents;
 
 mod checks;
 mod cluster;
+mod configuration;
 mod decisions;
 mod elections;
 mod engines;

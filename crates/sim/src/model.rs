@@ -1,8 +1,11 @@
 //! The events of the simulation and the messages between processes.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
-use cairn_index::{Batch, BatchOutcome, HolderId, Incarnation, RegisterOutcome, Seq, SourceId, SourceSpec, WorkerId};
+use cairn_index::{
+    Batch, BatchOutcome, Command, HolderId, Incarnation, RegisterOutcome, Seq, SourceId, SourceSpec, WorkerId,
+};
 use cairn_ingest::{EventBatch, HolderAudit};
 use cairn_routing::RouterFrame;
 
@@ -211,6 +214,13 @@ pub(crate) enum Event {
         request: usize,
     },
 
+    /// An operator starts to apply a configuration.
+    Apply,
+    /// The leader proposes the next command of an apply.
+    ContinueApply {
+        term: u64,
+        commands: VecDeque<Command>,
+    },
     Undrain {
         worker: WorkerId,
     },

@@ -37,11 +37,15 @@ pub enum Bug {
     ClosedPortIgnored,
     /// Routers don't recognise a request that the client repeats (INV-18).
     RepetitionUnnoticed,
+    /// Routers take any version of the configuration that their view has, also from a lagging node (INV-19).
+    AnyVersionTaken,
+    /// Routers order the versions of the configuration by the leaders' clocks (INV-19).
+    ClocksTrusted,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::NodeSkipsCommand,
         Self::ViewSkipsEntry,
         Self::SnapshotClaimsMore,
@@ -58,6 +62,8 @@ impl Bug {
         Self::FailureIsProof,
         Self::ClosedPortIgnored,
         Self::RepetitionUnnoticed,
+        Self::AnyVersionTaken,
+        Self::ClocksTrusted,
     ];
 }
 
@@ -109,6 +115,8 @@ pub struct Plan {
     pub failing_percent: u64,
     /// Whether an occasional poison request kills every engine that runs the request.
     pub has_poison: bool,
+    /// Mean interval between applies of a configuration, in milliseconds. 0: none, and the feature level stays the first.
+    pub apply_every_ms: u64,
     /// The bug to inject, if any.
     pub bug: Option<Bug>,
     /// Whether the trace keeps a line per event.
@@ -148,6 +156,7 @@ impl Plan {
             pickers: if rng.happens(50) { rng.draw() } else { 0 },
             failing_percent: [0, 3, 20][rng.index(3)],
             has_poison,
+            apply_every_ms: [40, 200, 800][rng.index(3)],
             bug: None,
             keep_trace: false,
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cairn_fleet::Report;
-use cairn_index::{IndexState, LogIndex, WorkerId, codec};
+use cairn_index::{IndexState, LogIndex, Stamp, WorkerId, codec};
 use cairn_routing::{Micros, RouterFrame, Setting, Status, ViewState, WATCH_INTERVAL, WorkerEvent, WorkerFacts};
 
 use crate::agents::engine_url;
@@ -18,13 +18,15 @@ pub(crate) const SILENCE_US: u64 = 1_000_000;
 /// Interval of frames to other routers, in microseconds.
 const TICK_US: u64 = 50_000;
 /// A router leaves a node that sent nothing or had no quorum for this time, in microseconds.
-const STALE_US: u64 = 1_000_000;
+pub(crate) const STALE_US: u64 = 1_000_000;
 
 /// A router process, running or stopped.
 pub(crate) struct RouterProcess {
     pub(crate) generation: Generation,
     pub(crate) up: bool,
     pub(crate) view: IndexState,
+    /// The version of the configuration that it serves with. It is on disk, so it outlasts a crash.
+    pub(crate) version: Option<Stamp>,
     /// The registry version that its routing core has, and the fleet's id for each worker of that.
     registry_version: u64,
     pub(crate) workers: BTreeMap<WorkerId, WorkerId>,
@@ -48,6 +50,7 @@ impl RouterProcess {
             generation: Generation(boot),
             up: true,
             view: IndexState::new(),
+            version: None,
             registry_version: u64::MAX,
             workers: BTreeMap::new(),
             subscribed_to: None,
@@ -88,6 +91,7 @@ impl Simulation {
         let boot = self.routers[router].generation.0 + 1;
         self.routers[router] = RouterProcess {
             up: false,
+            version: self.routers[router].version,
             ..RouterProcess::new(&self.plan, boot)
         };
         self.fleet.restart_router(router, boot);
@@ -153,7 +157,7 @@ impl Simulation {
                     self.record("router leaves a stale node", &[router as u64]);
                     self.router_unsubscribe(router);
                 }
-                return;
+                return self.take_version(router);
             }
             FeedFrame::Snapshot { index, bytes } => match codec::decode_snapshot(bytes.as_slice()) {
                 Ok(state) => {
@@ -201,6 +205,7 @@ impl Simulation {
             }
         }
         self.check_view(router);
+        self.take_version(router);
         self.update_routing(router);
     }
 

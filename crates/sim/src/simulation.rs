@@ -11,6 +11,7 @@ use cairn_routing::{Micros, TimeLimits};
 use crate::agents::Agent;
 use crate::checks::{CheckState, Violation};
 use crate::cluster::Cluster;
+use crate::configuration::Operators;
 use crate::engines::{self, EngineProcess};
 use crate::model::Event;
 use crate::plan::Plan;
@@ -76,6 +77,7 @@ pub(crate) struct Simulation {
     pub(crate) agents: Vec<Agent>,
     pub(crate) cluster: Cluster,
     pub(crate) routers: Vec<RouterProcess>,
+    pub(crate) operators: Operators,
     pub(crate) requests: Vec<Request>,
     /// The calls that are on their way to an engine.
     pub(crate) in_transit: BTreeSet<usize>,
@@ -121,6 +123,7 @@ impl Simulation {
             agents,
             cluster,
             routers,
+            operators: Operators::new(&plan),
             requests: Vec::new(),
             in_transit: BTreeSet::new(),
             prompts: Vec::new(),
@@ -138,6 +141,7 @@ impl Simulation {
 
     fn start(&mut self) {
         self.start_cluster();
+        self.start_applies();
         for agent in 0..self.agents.len() {
             self.start_agent(agent);
         }
@@ -296,6 +300,8 @@ impl Simulation {
             Event::Arrive { request } => self.arrive(request),
             Event::Abort { request } => self.abort(request),
 
+            Event::Apply => self.apply(),
+            Event::ContinueApply { term, commands } => self.continue_apply(term, commands),
             Event::Undrain { worker } => self.set_draining(worker, false),
             Event::Fault => self.fault(),
             Event::EndFaults => self.end_faults(),

@@ -23,6 +23,7 @@ fn expected(bug: Bug) -> &'static [&'static str] {
         Bug::FailureIsProof => &["INV-16"],
         Bug::ClosedPortIgnored => &["INV-17"],
         Bug::RepetitionUnnoticed => &["INV-18"],
+        Bug::AnyVersionTaken | Bug::ClocksTrusted => &["INV-19"],
     }
 }
 
@@ -122,6 +123,17 @@ fn wait_for_a_closed_engine_is_detected() {
 #[test]
 fn unnoticed_repetition_of_poison_is_detected() {
     assert_detected(Bug::RepetitionUnnoticed);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn return_to_an_older_version_is_detected() {
+    assert_detected(Bug::AnyVersionTaken);
+}
+
+#[test]
+fn version_that_a_slow_clock_hides_is_detected() {
+    assert_detected(Bug::ClocksTrusted);
 }
 
 #[test]

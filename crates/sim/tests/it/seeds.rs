@@ -13,9 +13,9 @@ use cairn_testkit::seeds;
 /// Number of seeds, unless `CAIRN_SIM_SEEDS` is set.
 const SEEDS: u64 = 10;
 /// Invariants that the runs must check.
-const INVARIANTS: [&str; 18] = [
+const INVARIANTS: [&str; 19] = [
     "INV-01", "INV-02", "INV-03", "INV-04", "INV-05", "INV-06", "INV-07", "INV-08", "INV-09", "INV-10", "INV-11",
-    "INV-12", "INV-13", "INV-14", "INV-15", "INV-16", "INV-17", "INV-18",
+    "INV-12", "INV-13", "INV-14", "INV-15", "INV-16", "INV-17", "INV-18", "INV-19",
 ];
 
 fn kept_path() -> PathBuf {
@@ -114,5 +114,18 @@ fn no_seed_violates_an_invariant() {
             sum.completed * 100 >= sum.requests * 90,
             "at least 90% of the requests should complete despite faults"
         );
+    }
+}
+
+/// Applies add log entries, which change the whole run. Most kept seeds have found their fault without them.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn kept_seeds_violate_no_invariant_without_applies() {
+    for seed in kept() {
+        let plan = Plan {
+            apply_every_ms: 0,
+            ..Plan::from_seed(seed)
+        };
+        assert_eq!(run(plan).violation, None, "seed {seed}");
     }
 }
