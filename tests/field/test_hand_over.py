@@ -118,16 +118,16 @@ def test_wait_fails_at_its_deadline_and_needs_a_router(today):
     engine = today.engine(timing=TIMING)
     today.agent(index, [{"url": engine.url}])
     router = today.router_of(index, [engine])
-    refused = drain(today, index, engine.url, engine, "--wait")
+    refused = drain(today, index, engine.url, engine, "--wait", "--force")
     assert refused.returncode != 0 and "--router" in refused.stderr
     assert not today.workers(index)[0]["draining"]
     running = connect(router.url)
     running.request("POST", "/v1/completions", json.dumps({"model": "m", "prompt": [7] * 200, "max_tokens": 7_000, "ignore_eos": True}))
     today.eventually("it runs", 0, lambda: post(f"{router.url}/cairn/drain?seconds=0", b"").json()["requests"] == 1)
-    late = drain(today, index, router.url, engine, "--wait", "--timeout", "3s")
+    late = drain(today, index, router.url, engine, "--wait", "--force", "--timeout", "3s")
     assert late.returncode != 0 and "requests to finish: 1" in late.stderr, late
     running.close()
-    assert drain(today, index, router.url, engine, "--wait", "--timeout", "30s").returncode == 0
+    assert drain(today, index, router.url, engine, "--wait", "--force", "--timeout", "30s").returncode == 0
 
 
 def test_only_the_engine_itself_needs_no_token(today):

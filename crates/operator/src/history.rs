@@ -45,7 +45,7 @@ fn author(name: &str) -> &str {
     if name.is_empty() { "unknown" } else { name }
 }
 
-fn time(at_ms: u64) -> String {
+pub(crate) fn time(at_ms: u64) -> String {
     let time = i64::try_from(at_ms).ok().and_then(DateTime::from_timestamp_millis);
     time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true)
 }

@@ -1,31 +1,37 @@
-//! `cairn drain`: takes an engine out of service, and waits until the engine may stop.
+//! `cairn drain`: takes engines out of service, and waits until they may stop.
+
+mod last_engine;
+mod outcome;
+mod target;
+mod waiter;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
-use bytes::Bytes;
+use anyhow::{Context, bail, ensure};
 use cairn_cli::{block_on, output};
 use cairn_fleet::engine_model::Micros;
-use cairn_proto::v1::{DrainRequest, LockstepGroup, StatusReply, StatusRequest};
-use clap::Args;
-use http::Method;
-use serde_json::{Value, json};
+use cairn_proto::v1::{DrainReply, DrainRequest, StatusReply, StatusRequest};
+use clap::{ArgGroup, Args};
 
+use self::outcome::Outcome;
+use self::target::Target;
+use self::waiter::{POLL, Waiter};
 use super::IndexAccess;
-use super::status::unreachable_servers;
+use crate::author::Author;
 
-/// Time between two polls of the router. The hand-over continues only while polls arrive.
-const POLL: Duration = Duration::from_secs(1);
-/// All routers hear within this time that somebody waits.
-const HEARD_WITHIN: Duration = Duration::from_secs(2);
-/// Longest time for which a router may be unavailable, as during a restart.
-const ROUTER_AWAY_MAX: Duration = Duration::from_secs(30);
+/// Longest time for which the index may be without a leader at the end of a wait.
+const ELECTION_MAX: Duration = Duration::from_secs(30);
 
 /// Arguments of `cairn drain`.
 #[derive(Args, Debug)]
+#[command(group = ArgGroup::new("engines").required(true))]
 pub struct DrainArgs {
     /// The engine as `cairn status` shows it: http://HOST:PORT for all its data-parallel ranks, http://HOST:PORT#RANK for one.
-    engine: String,
+    #[arg(group = "engines")]
+    engine: Option<String>,
+    /// Drain all engines of this host: the name that its agent reports, or the host in the engines' URLs.
+    #[arg(long, group = "engines", conflicts_with = "rank")]
+    host: Option<String>,
     /// Drain only this data-parallel rank.
     #[arg(long)]
     rank: Option<u32>,
@@ -35,6 +41,9 @@ pub struct DrainArgs {
     /// Hand the engine's conversations over to other engines, and return when it may stop.
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
+    /// Wait also for a model's last engine, or for its last prefill or decode engine.
+    #[arg(long, requires = "wait", conflicts_with = "undo")]
+    force: bool,
     /// Fail if the engine still has requests after this time. Conversations move within the first half.
     #[arg(long, value_name = "TIME", default_value = "10m", requires = "wait", value_parser = cairn_cli::time)]
     timeout: Micros,
@@ -43,6 +52,8 @@ pub struct DrainArgs {
     router: Vec<String>,
     #[command(flatten)]
     access: IndexAccess,
+    #[command(flatten)]
+    author: Author,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -50,195 +61,119 @@ pub struct DrainArgs {
 
 /// Runs the command.
 pub fn run(args: DrainArgs) -> anyhow::Result<()> {
-    block_on(drain(args))
+    block_on(drain(&args))
 }
 
-async fn drain(args: DrainArgs) -> anyhow::Result<()> {
-    let (url, rank) = worker(&args.engine, args.rank)?;
-    let mut waiter = args.wait.then(|| Waiter::new(&args, &url, rank)).transpose()?;
+async fn drain(args: &DrainArgs) -> anyhow::Result<()> {
+    let named = args.engine.as_deref().map(|name| Target::of_engine(name, args.rank));
+    let named = named.transpose()?;
+    let before = status(&args.access).await?;
+    let target = match named {
+        Some(target) => target,
+        None => Target::of_host(args.host.as_deref().unwrap_or_default(), &before, args.undo)?,
+    };
+
+    let mut waiter = args.wait.then(|| Waiter::new(args, &target)).transpose()?;
     if let Some(waiter) = &mut waiter {
+        if !args.force
+            && let Some(loss) = last_engine::loss(&before, &target)
+        {
+            bail!("nothing was drained, because {loss}; start another engine or end its drain first, or use --force");
+        }
         waiter.announce().await.context(
-            "the engine isn't drained, because --wait needs a router that knows it; name one with --router URL",
+            "nothing was drained, because --wait needs a router that knows the engine; name one with --router URL",
         )?;
     }
-    let request = DrainRequest {
-        engine_url: url,
-        rank: rank.unwrap_or_default(),
-        all_ranks: rank.is_none(),
-        undo: args.undo,
-        more_engines: Vec::new(),
-    };
-    let call = args.access.call(|mut admin| {
-        let request = request.clone();
-        async move { admin.drain(request).await }
-    });
-    let workers = call.await?.workers;
-    // Groups are only shown, so a failed call is no error.
-    let status = (args.access).call(|mut admin| async move { admin.status(StatusRequest {}).await });
-    let status = status.await.unwrap_or_default();
-    let group = (status.groups.iter()).find(|group| workers.iter().any(|worker| group.workers.contains(worker)));
-    let drained_by = group.map_or_else(Vec::new, |group| drained_servers(&status, group, &request.engine_url));
-    let group = group.filter(|group| {
-        !drained_by.is_empty()
-            || (!args.undo && group.engine_urls.len() > 1 && drains_whole(&status, &request.engine_url, &workers))
-    });
-    if let Some(group) = group.filter(|_| !args.json) {
-        let (name, servers) = (&group.name, group.engine_urls.join(", "));
-        output::line(format!(
-            "the engine steps with group {name}, which drains as a whole: {servers}"
-        ));
+
+    let reply = change(args, &target, &before).await?;
+    if !args.undo && !reply.lasts {
+        output::note(
+            "warning: until the cluster's feature level has risen, the index forgets this drain with its worker, as after a \
+             long reboot; `cairn status` says what holds the level back",
+        );
     }
-    let state = match (&waiter, args.undo) {
-        (Some(waiter), _) => waiter.wait().await.map(|()| "may stop")?,
-        (None, true) if group.is_some() => "still drains with its group",
-        (None, true) => "accepts new requests",
-        (None, false) => "is draining: it gets no new requests",
-    };
+    let outcome = Outcome::new(args, &target, &before, reply);
+    outcome.print_groups();
     if let Some(waiter) = &waiter {
+        waiter.wait().await?;
+        confirm(args, &target).await?;
         waiter.warn_of_other_router().await;
     }
-    if args.json {
-        output::line(
-            json!({"workers": workers, "draining": !args.undo || group.is_some(), "group": group.map(|group| &group.name),
-                "drained_by": drained_by}).to_string(),
-        );
-    } else {
-        for worker in workers {
-            output::line(format!("worker {worker} {state}"));
-        }
-        for url in drained_by.iter().filter(|_| args.undo) {
-            output::line(format!(
-                "{url} still drains the group; to end that, run `cairn drain {url} --undo`"
-            ));
-        }
-    }
+    outcome.print();
     Ok(())
 }
 
-/// Whether all ranks of an API server drain. The `status` may not show yet that the `drained` workers do.
-fn drains_whole(status: &StatusReply, url: &str, drained: &[u32]) -> bool {
-    let mut ranks = status.workers.iter().filter(|known| known.engine_url == url).peekable();
-    ranks.peek().is_some() && ranks.all(|known| known.draining || drained.contains(&known.worker))
+async fn status(index: &IndexAccess) -> anyhow::Result<StatusReply> {
+    index
+        .call(|mut admin| async move { admin.status(StatusRequest {}).await })
+        .await
 }
 
-/// The API servers besides `own` because of which routers drain a whole group.
-fn drained_servers<'a>(status: &StatusReply, group: &'a LockstepGroup, own: &str) -> Vec<&'a str> {
-    let down = unreachable_servers(group, &status.workers);
-    let others = group.engine_urls.iter().map(String::as_str);
-    others
-        .filter(|url| *url != own && !down.contains(url) && drains_whole(status, url, &[]))
-        .collect()
-}
-
-/// Asks routers how far a drain has come.
-struct Waiter<'a> {
-    args: &'a DrainArgs,
-    routers: Vec<String>,
-    /// The engine or worker, encoded for a query.
-    name: String,
-    started: Instant,
-    timeout: Duration,
-}
-
-impl<'a> Waiter<'a> {
-    fn new(args: &'a DrainArgs, url: &str, rank: Option<u32>) -> anyhow::Result<Self> {
-        let name = rank.map_or_else(|| url.to_owned(), |rank| format!("{url}#{rank}"));
-        Ok(Self {
-            args,
-            routers: args.access.access.routers(&args.router)?,
-            name: url::form_urlencoded::byte_serialize(name.as_bytes()).collect(),
-            started: Instant::now(),
-            timeout: Duration::from_micros(args.timeout.0),
-        })
-    }
-
-    /// Tells all routers of the wait. A router that heard of the drain first would send turns away from the warm cache.
-    async fn announce(&mut self) -> anyhow::Result<()> {
-        let live = self.args.access.access.live_routers(&self.args.router).await?;
-        self.routers.sort_by_key(|router| !live.up.contains(router));
-        self.started = Instant::now();
-        if self.ask(0).await?["phase"] == "serving" {
-            tokio::time::sleep(HEARD_WITHIN).await;
-            self.started = Instant::now();
-            // The router dates the drain from the last preceding poll.
-            self.ask(0).await?;
-        }
-        Ok(())
-    }
-
-    /// After each failure, the next router is asked.
-    async fn ask(&self, failures: usize) -> anyhow::Result<Value> {
-        let seconds = (self.timeout / 2).saturating_sub(self.started.elapsed()).as_secs();
-        let router = &self.routers[failures % self.routers.len()];
-        let url = format!("{router}/cairn/drain?engine={}&seconds={seconds}", self.name);
-        self.args.access.access.request(Method::POST, &url, Bytes::new()).await
-    }
-
-    /// Another router knows nothing of the drain. The drain itself has succeeded, so a failed request is no error.
-    async fn warn_of_other_router(&self) {
-        let url = format!("{}/cairn/status", self.routers[0]);
-        let status = self
-            .args
-            .access
-            .access
-            .request(Method::GET, &url, Bytes::new())
-            .await
-            .unwrap_or_default();
-        let mut findings = status["findings"].as_array().into_iter().flatten();
-        if let Some(found) = findings.find(|found| found["check"] == "drain_bypassed") {
-            let [problem, change] = ["problem", "change"].map(|key| found[key].as_str().unwrap_or_default());
-            output::note(format!("warning: {problem}; {change}"));
-        }
-    }
-
-    async fn wait(&self) -> anyhow::Result<()> {
-        let (mut failures, mut answered, mut shown, mut has_drained) = (0, Instant::now(), String::new(), false);
-        loop {
-            match self.ask(failures).await {
-                Ok(reply) => {
-                    answered = Instant::now();
-                    let (conversations, requests) = (&reply["conversations"], &reply["requests"]);
-                    let text = match reply["phase"].as_str() {
-                        Some("done") => return Ok(()),
-                        Some("moving") => format!("conversations to move: {conversations}"),
-                        Some("finishing") => format!("requests to finish: {requests}"),
-                        _ if has_drained => bail!("the drain was undone, so the engine must not stop"),
-                        _ => "the router doesn't know of the drain yet".to_owned(),
-                    };
-                    has_drained |= reply["phase"] != "serving";
-                    if text != shown {
-                        output::note(format!("{:4} s  {text}", self.started.elapsed().as_secs()));
-                        shown = text;
-                    }
-                }
-                Err(error) if answered.elapsed() > ROUTER_AWAY_MAX => {
-                    return Err(error.context("the engine stays drained, but whether it may stop is unknown"));
-                }
-                Err(_) => failures += 1,
-            }
-            if self.started.elapsed() >= self.timeout {
-                bail!("the time is up ({shown}); the engine stays drained, so wait again or stop it anyway");
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    }
-}
-
-/// The engine's URL, and the rank if a single rank is meant.
-fn worker(name: &str, rank: Option<u32>) -> anyhow::Result<(String, Option<u32>)> {
-    let (url, named) = match name.rsplit_once('#') {
-        Some((url, named)) => {
-            let named: u32 = named.parse().with_context(|| {
-                format!("{name:?} ends with {named:?} instead of the number of a data-parallel rank")
-            })?;
-            (url, Some(named))
-        }
-        None => (name, None),
+/// Starts or ends the drains, as one change.
+async fn change(args: &DrainArgs, target: &Target, before: &StatusReply) -> anyhow::Result<DrainReply> {
+    let (first, more) = target.engines.split_first().context("no engine is named")?;
+    let request = DrainRequest {
+        engine_url: first.clone(),
+        rank: target.rank.unwrap_or_default(),
+        all_ranks: target.rank.is_none(),
+        undo: args.undo,
+        more_engines: more.to_vec(),
     };
-    if let (Some(named), Some(rank)) = (named, rank)
-        && named != rank
-    {
-        bail!("{name} names rank {named}, and --rank names rank {rank}; use one of them");
+    let call = args.access.call(|mut admin| {
+        let request = args.author.request(request.clone());
+        async move { admin.drain(request).await }
+    });
+    let reply = call.await?;
+
+    // A node of release 0.10.0 ignores `more_engines`.
+    let is_left_out = |url: &&String| {
+        let mut ranks = before
+            .workers
+            .iter()
+            .filter(|worker| worker.engine_url == **url)
+            .peekable();
+        ranks.peek().is_some() && !ranks.any(|worker| reply.workers.contains(&worker.worker))
+    };
+    let left_out = Vec::from_iter(more.iter().filter(is_left_out).map(String::as_str));
+    ensure!(
+        left_out.is_empty(),
+        "the index has changed {first}, but not {}, because an index node runs a release without --host; upgrade the index \
+         nodes, or run `cairn drain` for each engine",
+        left_out.join(", ")
+    );
+    Ok(reply)
+}
+
+/// Checks at the end of a wait that the engines may still stop. Another drain or a failure may have come in between.
+async fn confirm(args: &DrainArgs, target: &Target) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let now = loop {
+        let now = status(&args.access).await.and_then(|now| {
+            ensure!(now.leader != 0, "the index has no leader");
+            Ok(now)
+        });
+        match now {
+            Ok(now) => break now,
+            Err(_) if args.force => return Ok(()),
+            Err(error) if started.elapsed() > ELECTION_MAX => {
+                return Err(error.context("the drain stays, but whether other engines serve is unknown; wait again"));
+            }
+            Err(_) => tokio::time::sleep(POLL).await,
+        }
+    };
+
+    if let Some(worker) = target.workers(&now).find(|worker| !worker.draining) {
+        bail!(
+            "the drain of {} was undone, so the engine must not stop",
+            worker.engine_url
+        );
     }
-    Ok((url.trim_end_matches('/').to_owned(), named.or(rank)))
+    if !args.force
+        && let Some(loss) = last_engine::loss(&now, target)
+    {
+        bail!(
+            "by now, {loss}. The drain stays, so end it with --undo, start another engine and wait again, or use --force"
+        );
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::{IndexAccess, status};
+use crate::author::Author;
 
 /// Arguments of `cairn members`.
 #[derive(Args, Debug)]
@@ -17,6 +18,8 @@ pub struct MembersArgs {
     change: Option<Change>,
     #[command(flatten)]
     access: IndexAccess,
+    #[command(flatten)]
+    author: Author,
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -69,27 +72,32 @@ pub fn run(args: MembersArgs) -> anyhow::Result<()> {
     if let Some(Change::Add { id, address }) = &args.change {
         check_id_is_free(&args.access, *id, address)?;
     }
-    let change = args.change.clone();
+    let author = &args.author;
     let reply: MembersReply = block_on(args.access.call(|mut admin| {
-        let change = change.clone();
+        let change = args.change.clone();
         async move {
             match change {
                 None | Some(Change::ForceNewCluster { .. }) => admin.members(MembersRequest {}).await,
-                Some(Change::Add { id, address }) => admin.add_member(AddMemberRequest { id, address }).await,
-                Some(Change::Update { id, address }) => admin.update_member(UpdateMemberRequest { id, address }).await,
-                Some(Change::Remove { id }) => admin.remove_member(RemoveMemberRequest { id }).await,
+                Some(Change::Add { id, address }) => {
+                    admin.add_member(author.request(AddMemberRequest { id, address })).await
+                }
+                Some(Change::Update { id, address }) => {
+                    admin
+                        .update_member(author.request(UpdateMemberRequest { id, address }))
+                        .await
+                }
+                Some(Change::Remove { id }) => admin.remove_member(author.request(RemoveMemberRequest { id })).await,
                 Some(Change::Replace {
                     old_id,
                     new_id,
                     new_address,
                 }) => {
-                    admin
-                        .replace_member(ReplaceMemberRequest {
-                            old_id,
-                            new_id,
-                            new_address,
-                        })
-                        .await
+                    let request = ReplaceMemberRequest {
+                        old_id,
+                        new_id,
+                        new_address,
+                    };
+                    admin.replace_member(author.request(request)).await
                 }
             }
         }

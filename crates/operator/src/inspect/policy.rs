@@ -12,6 +12,7 @@ use http::Method;
 use serde_json::json;
 
 use super::IndexAccess;
+use crate::author::Author;
 use crate::client_changes;
 
 /// Arguments of `cairn policy`.
@@ -30,6 +31,8 @@ pub struct PolicyArgs {
     /// Switch from `pass-through` although clients would notice a change.
     #[arg(long)]
     accept_changes: bool,
+    #[command(flatten)]
+    author: Author,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -104,7 +107,7 @@ pub fn run(mut args: PolicyArgs) -> anyhow::Result<()> {
         policy,
     };
     block_on(args.access.call(|mut admin| {
-        let request = request.clone();
+        let request = args.author.request(request.clone());
         async move { admin.set_policy(request).await }
     }))?;
     if args.json {

@@ -8,6 +8,7 @@ use http::Method;
 use serde_json::Value;
 
 use super::access::AccessArgs;
+use crate::author::Author;
 
 /// Arguments of `cairn retire`.
 #[derive(Args, Debug)]
@@ -19,6 +20,8 @@ pub struct RetireArgs {
     router: Vec<String>,
     #[command(flatten)]
     access: AccessArgs,
+    #[command(flatten)]
+    author: Author,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -39,11 +42,14 @@ pub fn run(args: &RetireArgs) -> anyhow::Result<()> {
 
 /// The first response of a router that has known the model. A router that has started lately may not.
 async fn retire(args: &RetireArgs) -> anyhow::Result<Value> {
-    let model: String = url::form_urlencoded::byte_serialize(args.model.as_bytes()).collect();
+    let query = url::form_urlencoded::Serializer::new(String::new())
+        .append_pair("model", &args.model)
+        .append_pair("author", &args.author.name())
+        .finish();
     let mut retired = None;
     let mut unknown = Vec::new();
     for router in args.access.live_routers(&args.router).await?.up {
-        let url = format!("{router}/cairn/retire?model={model}");
+        let url = format!("{router}/cairn/retire?{query}");
         match args.access.request(Method::POST, &url, Bytes::new()).await {
             Ok(response) => retired = retired.or(Some(response)),
             Err(error) if error.to_string().contains("returned 404") => unknown.push(format!("{error:#}")),

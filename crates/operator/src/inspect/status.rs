@@ -1,6 +1,10 @@
-//! `cairn status`: whether the fleet serves, the models, the workers with their caches, the stores, and the index nodes.
+//! `cairn status`: whether the fleet serves, the models, the workers with their caches, the stores, the routers, and the index nodes.
 
+mod absent_drains;
+mod configuration;
 mod headline;
+mod index;
+mod releases;
 mod revisions;
 mod routers;
 
@@ -8,12 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::{
-    Finding, LockstepGroup, Member, PoolSummary, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus,
+    Finding, LockstepGroup, PoolSummary, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus,
 };
 use cairn_router::pool_summary_json;
 use clap::Args;
 use serde_json::{Value, json};
 
+pub use self::index::{members_json, print_members};
 use self::routers::OfRouters;
 use super::IndexAccess;
 
@@ -79,24 +84,13 @@ fn name_of(worker: &WorkerStatus) -> String {
     format!("{}#{}", worker.engine_url.trim_end_matches('/'), worker.rank)
 }
 
-/// Index nodes as JSON.
-pub fn members_json(members: &[Member]) -> Value {
-    members
-        .iter()
-        .map(|m| {
-            json!({"id": m.id, "address": m.address, "role": m.role, "term": m.term,
-                   "applied_index": m.applied_index, "digest": m.digest, "log_bytes": m.log_bytes,
-                   "disk_alarm": (!m.disk_alarm.is_empty()).then_some(&m.disk_alarm)})
-        })
-        .collect()
-}
-
 fn worker_json(worker: &WorkerStatus, groups: &[LockstepGroup]) -> Value {
     let group = groups.iter().find(|group| group.workers.contains(&worker.worker));
     json!({
         "worker": worker.worker, "engine_url": worker.engine_url, "rank": worker.rank, "pool": worker.pool,
         "role": role_name(worker), "source": worker.source, "agent": worker.agent,
-        "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": reason(&worker.reason),
+        "host": known(&worker.host), "agent_release": known(&worker.agent_release),
+        "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": known(&worker.reason),
         "lease_live": worker.lease_live, "draining": worker.draining, "group": group.map(|group| &group.name),
         "revision": (!worker.revision.is_empty()).then_some(&worker.revision),
         "transfer_domain": (!worker.transfer_domain.is_empty()).then_some(&worker.transfer_domain),
@@ -136,7 +130,7 @@ fn store_json(store: &StoreStatus) -> Value {
         "store": store.url, "pool": store.pool, "kind": store.kind, "tier": tier_name(store),
         "host": (!store.host.is_empty()).then_some(&store.host), "chunk_tokens": store.chunk_tokens,
         "chunks": store.chunks, "source": store.source, "agent": store.agent, "exact": store.exact,
-        "reason": reason(&store.reason), "lease_live": store.lease_live, "lag_ms": last_heartbeat_ms(store.lag_ms),
+        "reason": known(&store.reason), "lease_live": store.lease_live, "lag_ms": last_heartbeat_ms(store.lag_ms),
     })
 }
 
@@ -147,6 +141,10 @@ fn to_json(status: &StatusReply) -> Value {
         "held_back_by": status.held_back_by,
         "models": status.pools.iter().map(pool_summary_json).collect::<Value>(),
         "members": members_json(&status.members),
+        "configuration": configuration::to_json(status.configuration.as_ref()),
+        "routers": configuration::routers_json(&status.routers),
+        "releases": releases::to_json(status),
+        "absent_drains": absent_drains::to_json(&status.absent_drains),
         "workers": status.workers.iter().map(|worker| worker_json(worker, &status.groups)).collect::<Value>(),
         "groups": status.groups.iter().map(|group| group_json(group, &status.workers)).collect::<Value>(),
         "stores": status.stores.iter().map(store_json).collect::<Value>(),
@@ -187,8 +185,9 @@ fn tier_name(store: &StoreStatus) -> &'static str {
     }
 }
 
-fn reason(reason: &str) -> Option<&str> {
-    (!reason.is_empty()).then_some(reason)
+/// A text of the index, unless it is empty.
+fn known(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
 }
 
 /// Milliseconds since the last heartbeat of the agent that the replying node knows of; `None` before the first
@@ -199,33 +198,6 @@ fn last_heartbeat_ms(lag_ms: u64) -> Option<u64> {
 
 fn last_heartbeat(lag_ms: u64) -> String {
     last_heartbeat_ms(lag_ms).map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms ago"))
-}
-
-/// Prints index nodes as a table.
-pub fn print_members(members: &[Member]) {
-    let mut rows = vec![
-        ["NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "DIGEST"]
-            .map(String::from)
-            .to_vec(),
-    ];
-    rows.extend(members.iter().map(|m| {
-        vec![
-            m.id.to_string(),
-            m.address.clone(),
-            m.role.clone(),
-            m.term.to_string(),
-            m.applied_index.to_string(),
-            m.digest.clone(),
-        ]
-    }));
-    output::table(&rows);
-    for member in members.iter().filter(|member| !member.disk_alarm.is_empty()) {
-        let state = match member.role.as_str() {
-            "unreachable" => "is unreachable",
-            _ => "accepts no writes",
-        };
-        output::line(format!("node {} {state}: {}", member.id, member.disk_alarm));
-    }
 }
 
 /// Prints a row for each model that routers report.
@@ -256,6 +228,7 @@ fn print(status: &StatusReply, of_routers: &OfRouters) {
     output::line(headline::lines(status).join("\n"));
     print_models(&status.pools);
     print_workers(status);
+    absent_drains::print(&status.absent_drains);
     print_groups(&status.groups, &status.workers);
     print_revisions(&status.workers);
     if let Some(comparison) = &of_routers.comparison {
@@ -265,8 +238,10 @@ fn print(status: &StatusReply, of_routers: &OfRouters) {
         output::line("");
         print_stores(&status.stores);
     }
+    configuration::print(status);
     output::line("");
-    print_index(status);
+    index::print(status);
+    output::line(releases::line(status));
     if !status.findings.is_empty() || !status.least_used.is_empty() {
         output::line("");
     }
@@ -295,10 +270,11 @@ fn print_workers(status: &StatusReply) {
         "CPU BLOCKS",
         "SHARED BLOCKS",
         "LAST HEARTBEAT",
+        "AGENT RELEASE",
     ];
     let mut rows = vec![head.map(String::from).to_vec()];
     rows.extend(status.workers.iter().map(|w| {
-        let state = match (w.draining, reason(&w.reason)) {
+        let state = match (w.draining, known(&w.reason)) {
             (true, Some("unreachable")) => "unreachable, draining".to_owned(),
             (true, _) => "draining".to_owned(),
             (false, None) => "exact".to_owned(),
@@ -321,36 +297,11 @@ fn print_workers(status: &StatusReply) {
             w.cpu_blocks.to_string(),
             w.shared_blocks.to_string(),
             last_heartbeat(w.lag_ms),
+            known(&w.agent_release).unwrap_or("-").to_owned(),
         ]
     }));
     output::line("");
     output::table(&rows);
-}
-
-fn print_index(status: &StatusReply) {
-    let leader = match status.leader {
-        0 => "no leader with a majority, so nothing is written".to_owned(),
-        leader => format!("leader: node {leader}"),
-    };
-    output::line(format!(
-        "index of the cluster {}, as seen by node {} ({leader})",
-        status.cluster, status.node
-    ));
-    print_members(&status.members);
-    if status.leader == 0 {
-        output::line(
-            "without a leader, nothing is written: a majority of the index nodes must run and reach each other",
-        );
-    } else if status.feature_level < status.feature_level_max {
-        let held_back_by = match &status.held_back_by[..] {
-            [] => "the index will raise its level soon".to_owned(),
-            names => format!("held back by {}", names.join(", ")),
-        };
-        output::line(format!(
-            "feature level {} of {}: {held_back_by}",
-            status.feature_level, status.feature_level_max
-        ));
-    }
 }
 
 /// Prints the groups in lockstep, if there are any.
@@ -439,7 +390,7 @@ fn print_stores(stores: &[StoreStatus]) {
                 "" => "all workers".to_owned(),
                 host => format!("host {host}"),
             },
-            reason(&store.reason).map_or_else(|| "exact".to_owned(), |reason| format!("degraded: {reason}")),
+            known(&store.reason).map_or_else(|| "exact".to_owned(), |reason| format!("degraded: {reason}")),
             store.chunks.to_string(),
             store.chunk_tokens.to_string(),
             last_heartbeat(store.lag_ms),

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use cairn_cli::output::counted;
 use cairn_proto::v1::{Finding, PoolSummary, StatusReply};
 
+use super::configuration::is_lacking;
+
 /// Most names in one line. The tables below it have all.
 const NAMES_MAX: usize = 3;
 /// As errors, these findings mean that a pool has engines, but serves no request.
@@ -12,7 +14,26 @@ const POOL_OUTAGES: [&str; 2] = ["no_decode_engine", "no_prefill_engine"];
 
 /// The verdict, and a line for each kind of trouble.
 pub(super) fn lines(status: &StatusReply) -> Vec<String> {
-    let mut lines = vec![verdict(status)];
+    let heard = status.routers.iter().filter(|router| router.silent_ms == 0);
+    let (lacking, configured): (Vec<_>, Vec<_>) = heard.partition(|router| is_lacking(router));
+    let remedy = match status.configuration {
+        None => "Run `cairn apply FILE`.",
+        Some(_) => "`cairn doctor` says why.",
+    };
+    let mut lines = match (lacking.len() as u64, configured.is_empty()) {
+        (0, _) => vec![verdict(status)],
+        (_, true) => vec![format!(
+            "The fleet isn't serving: no router has a configuration, so requests get status 503. {remedy}"
+        )],
+        (count, false) => vec![
+            verdict(status),
+            format!(
+                "Requests get status 503 at {} without a configuration. {remedy}",
+                counted(count, "router")
+            ),
+        ],
+    };
+
     if status.workers.is_empty() {
         lines.push("The index knows no workers. Check that an agent is running and can reach this index.".to_owned());
     }
@@ -74,7 +95,7 @@ fn listed(names: BTreeSet<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::v1::WorkerStatus;
+    use cairn_proto::v1::{RouterState, RouterStatus, WorkerStatus};
 
     use super::*;
 
@@ -127,6 +148,29 @@ mod tests {
                 "{lines:?}"
             );
         }
+    }
+
+    #[test]
+    fn routers_without_a_configuration_serve_nothing() {
+        let router = |(follows_cluster, silent_ms)| RouterStatus {
+            state: Some(RouterState {
+                follows_cluster,
+                ..RouterState::default()
+            }),
+            silent_ms,
+            ..RouterStatus::default()
+        };
+        let mut status = status(&[("a", 2)]);
+        status.routers = [(true, 0), (false, 9_000)].map(router).into();
+        assert!(lines(&status)[0].starts_with("The fleet isn't serving: no router has a configuration"));
+        status.routers.push(router((false, 0)));
+        assert_eq!(
+            lines(&status),
+            [
+                "The fleet is serving 1 model with 2 engines.",
+                "Requests get status 503 at 1 router without a configuration. Run `cairn apply FILE`."
+            ]
+        );
     }
 
     #[test]
