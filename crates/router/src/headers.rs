@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use http::HeaderValue;
 use http::header::{self, HeaderMap, HeaderName};
 
-/// Prefix of headers that control the router; none of them is forwarded.
+/// Prefix of headers that control the router; they aren't forwarded with the client's other headers.
 const INTERNAL_PREFIX: &str = "x-cairn-";
 /// Selects the data-parallel rank of an engine. Only the router sets it.
 pub(crate) const DATA_PARALLEL_RANK: HeaderName = HeaderName::from_static("x-data-parallel-rank");

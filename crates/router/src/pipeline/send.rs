@@ -19,6 +19,7 @@ use crate::fleet::{Fleet, edit_tests};
 use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::reader::Expected;
 use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
+use crate::pipeline::queue::claim::CLASS;
 use crate::pipeline::track::Exchange;
 use crate::upstream::Upstream;
 
@@ -266,6 +267,13 @@ impl Attempt<'_> {
                     .filter(|name| head.headers.contains_key(*name))
                     .cloned(),
             );
+        }
+        if self.exchange.engines_check_keys
+            && self.request.parsed.tenant.is_none()
+            && let Some(class) = head.headers.get(CLASS)
+        {
+            // That router gets the client's key, so it decides which classes the client may name.
+            set.insert(CLASS, class.clone());
         }
         if let Some(names) = &self.request.parsed.own_names {
             set.extend(names.headers.clone());

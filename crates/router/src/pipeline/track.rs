@@ -73,6 +73,8 @@ pub(crate) struct Exchange {
     pub admitted: Option<Admitted>,
     /// Whether the router requests token ids, so that another engine can continue the stream.
     pub wants_ids: bool,
+    /// Whether the engines are other routers, which check the client's key.
+    pub engines_check_keys: bool,
     /// `None` unless the router is a trainer's.
     pub rollout: Option<Arc<Rollout>>,
 }
@@ -130,6 +132,7 @@ impl Tracker {
             admitted: None,
             targets: None,
             wants_ids: false,
+            engines_check_keys: self.config.engines_check_keys,
             rollout: None,
         };
         (exchange, span)

@@ -10,7 +10,8 @@ use crate::config::{QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
 use crate::pipeline::queue::ttl::ttl_of;
 
-const CLASS: &str = "x-cairn-class";
+/// Names a request's priority class.
+pub(crate) const CLASS: &str = "x-cairn-class";
 /// llm-d's headers, each with its earlier name.
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
 const FAIRNESS_ID: [&str; 2] = ["x-llm-d-inference-fairness-id", "x-gateway-inference-fairness-id"];
