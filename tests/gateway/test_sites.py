@@ -18,9 +18,6 @@ from testkit import wait_until
 
 FRONTS = "cairn", "envoy", "nginx"
 FAILOVER_SECONDS = 5
-# Cairn in front misses that for the requests that it has already sent to a site that hangs. It moves them up to 5.5 s after the site's last
-# output, and the other site then has to serve them.
-MOVE_SECONDS = 7
 
 
 @pytest.fixture(scope="module")
@@ -184,7 +181,7 @@ def test_other_site_takes_over_within_five_seconds(outage, kind):
     seconds = [turn.seconds.result() for turn in turns]
     print(f"{kind}: the slowest response took {max(seconds):.1f} s")
     wait_until("the survivor has served all turns", lambda: all(outage.survivor.has_served(turn.conversation.ids[-1]) for turn in turns))
-    assert max(seconds) < (MOVE_SECONDS if kind == "cairn" and outage.is_hung else FAILOVER_SECONDS), seconds
+    assert max(seconds) < FAILOVER_SECONDS, seconds
 
     if kind == "cairn":
         for turn in turns[-2:]:

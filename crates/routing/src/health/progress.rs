@@ -329,7 +329,13 @@ impl Progress {
 
     /// Whether the worker has made progress in the last seconds.
     pub(crate) fn is_recent(&self, now: Micros) -> bool {
-        self.last.is_some_and(|last| now.since(last) < RECENT)
+        self.is_recent_within(now, None)
+    }
+
+    /// Like [`Self::is_recent`], but an operator's `limit` on silence may be shorter.
+    pub(crate) fn is_recent_within(&self, now: Micros, limit: Option<Micros>) -> bool {
+        let time = limit.map_or(RECENT, |limit| limit.min(RECENT));
+        self.last.is_some_and(|last| now.since(last) < time)
     }
 
     /// Whether the counters should be read.

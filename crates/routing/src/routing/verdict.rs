@@ -108,7 +108,12 @@ impl Health {
         // SGLang's prefill engine waits for the decode engine.
         let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
         for awaited in [worker, last] {
-            if reach(awaited) == Reach::Frozen && !fleet.progress(awaited).is_some_and(|own| own.is_recent(now)) {
+            let limit = self.limits.silence;
+            if reach(awaited) == Reach::Frozen
+                && !fleet
+                    .progress(awaited)
+                    .is_some_and(|own| own.is_recent_within(now, limit))
+            {
                 self.note_stall(now, fleet, ticket, awaited);
                 return Verdict::GiveUp(awaited);
             }
