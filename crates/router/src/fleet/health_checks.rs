@@ -22,6 +22,8 @@ use crate::upstream::Upstream;
 
 /// A check that takes longer has failed. An engine's server answers late while reading long prompts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
+/// A low `frozen_after_ms` shortens that time, but not below this.
+const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Shortest pause between two checks.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 /// `/v1/models` is read again after this many passed checks, and so are the settings of an engine without an agent.
@@ -231,10 +233,14 @@ async fn check(
         false => !status.is_server_error(),
     };
     let since = *silent_since.get_or_insert_with(Instant::now);
-    let timeout = times.frozen_after.unwrap_or_default().max(CHECK_TIMEOUT);
+    let limit = times
+        .frozen_after
+        .unwrap_or(CHECK_TIMEOUT)
+        .clamp(CHECK_TIMEOUT_MIN, CHECK_TIMEOUT);
+    let timeout = times.frozen_after.unwrap_or_default().max(limit);
     let mut asking = pin!(get(engine, upstream, path, timeout));
-    let late = || CheckFailure::Late(format!("{path} takes more than {} s", CHECK_TIMEOUT.as_secs()));
-    let (response, is_late) = match tokio::time::timeout(CHECK_TIMEOUT, &mut asking).await {
+    let late = || CheckFailure::Late(format!("{path} takes more than {} s", limit.as_secs()));
+    let (response, is_late) = match tokio::time::timeout(limit, &mut asking).await {
         Ok(response) => (response, false),
         Err(_) => {
             if !engine.is_frozen() && engine.record_check(Err(late())) {
