@@ -102,6 +102,7 @@ def test_no_apply_opens_a_router(today, cluster):
     [added] = cluster.serving("two")
     cluster.apply()
     assert [statuses(each, {}) for each in (router, added)] == [[401], [401]]
+    assert "every client gets status 401" in problems(added, "cluster_configuration")
 
 
 def test_pool_policy_does_not_end_another_routers_key_check(cluster):
@@ -149,11 +150,13 @@ def test_validation_needs_no_cluster_and_no_keys(today):
         (valid + "class = 'gold'", "queue.classes"),
         (valid + "wieght = 2", "weight"),
         ("listen = '127.0.0.1:1'", "[[tenant]]"),
+        (valid + "api_key = 'sk-by-mistake'", "line 5"),
         ("", "empty"),
     ]:
         file.write_text(text.replace("\n", "\r\n"), "utf-16" if text else "utf-8")
         done = subprocess.run([*isolated, today.program, "apply", file, "--dry-run"], capture_output=True, text=True, check=False)
         assert (done.returncode, (fault or "No cluster") in done.stderr) == (int(bool(fault)), True), done
+        assert "sk-by-mistake" not in done.stderr
 
 
 def test_router_keeps_its_version_through_a_restart_without_the_index(today, cluster):
@@ -182,6 +185,7 @@ def test_router_that_was_down_admits_no_revoked_key(today, cluster):
 def test_apply_names_routers_that_do_not_follow_or_answer(today, cluster):
     good, frozen = cluster.serving("one", "two")
     by_file = today.router_of(cluster.index, [cluster.engine])
+    today.router_of(cluster.index, [], training={"enabled": True})
     assert cluster.try_apply({}).returncode == 1
     frozen.role.signal(signal.SIGSTOP)
     try:
@@ -191,7 +195,7 @@ def test_apply_names_routers_that_do_not_follow_or_answer(today, cluster):
     said = {each["router"].split()[0]: each["problem"] for each in json.loads(done.stdout)["routers"]}
     assert done.returncode == 1 and said.pop(good.url) is None and all(url in done.stderr for url in said)
     assert "its own file" in said[by_file.url] and "doesn't answer" in said[frozen.url]
-    assert "doesn't answer" in said[f"http://{today.nowhere}"]
+    assert "doesn't answer" in said[f"http://{today.nowhere}"] and len(said) == 3
 
 
 def test_missing_tokenizer_keeps_the_version_but_not_a_revoked_key(today, cluster):
@@ -257,8 +261,9 @@ def test_slos_classes_and_weights_change_under_load(today, cluster, source):
     try:
         for step in range(1, 6):
             queue = {"classes": {f"c{step}": step}, "target_ttft_ms": 10_000 + step, "deadline_ms": 60_000 + step, "enabled": step != 3}
-            pool = [{"name": "m", "target_tpot_ms": 1_000 + step}] * (step % 2)
-            sections = {"tenant": [a | {"class": f"c{step}", "weight": step}], "queue": queue, "pool": pool}
+            pool = [{"name": "m", "target_tpot_ms": 1_000 + step, "aliases": [f"a{step}"]}] * (step % 2)
+            models = [f"a{step}" if pool else "m"]
+            sections = {"tenant": [a | {"class": f"c{step}", "weight": step, "models": models}], "queue": queue, "pool": pool}
             cluster.apply(**sections) if source == "cluster" else change(router, **sections)
             wanted = [f"c{step}", step, 10_000 + step, 1_000 + step if pool else None]
             names = "class_name", "class", "ttft_ms", "tpot_ms"
@@ -302,6 +307,30 @@ def test_index_node_of_the_last_release_holds_apply_back(today, released):
     cluster.bed = today
     done = cluster.try_apply({})
     assert done.returncode == 1 and f"upgrade node 1 at {cluster.index}" in done.stderr, done
+
+
+def test_apply_leaves_an_upgraded_cluster_its_way_back(today, released):
+    cluster = Cluster(released, feature_level_delay_s=0)
+    wait_until("level 2", lambda: json.loads(cluster.run("status", "--json").stdout)["feature_level"] == 2, pause=0.5)
+    cluster.node.stop()
+    cluster.bed = today
+    del cluster.settings["feature_level_delay_s"]
+    cluster.start_node()
+    done = cluster.try_apply({})
+    assert done.returncode == 1 and "within 60 s" in done.stderr, done
+
+
+def test_operators_token_cannot_have_the_index_call_an_address(today):
+    tokens = {name: today.folder / f"{name}-token" for name in ("cluster", "operator")}
+    for name, file in tokens.items():
+        file.write_text(f"token-of-{name:0>32}")
+    cluster = Cluster(today, security={f"{name}_token_file": str(file) for name, file in tokens.items()})
+    as_operator, with_token = ["--operator-token-file", tokens["operator"]], ["--token-file", tokens["cluster"]]
+    assert "only the cluster token" in cluster.try_apply({}, *as_operator).stderr
+    cluster.apply(*with_token)
+    for command in (["add", 2, today.nowhere], ["replace", 1, 2, today.nowhere], ["update", 1, today.nowhere]):
+        assert "--token-file" in cluster.run("members", *command, *as_operator).stderr
+        assert "isn't reachable" in cluster.run("members", *command, *as_operator, *with_token).stderr
 
 
 def test_doctor_compares_contents_and_not_paths(today, cluster):

@@ -623,7 +623,8 @@ checks! {
         }
         ClusterConfiguration = "cluster_configuration" [Error] {
             meaning: "A router follows the cluster, but doesn't have its [present configuration](apply.md#if-something-fails). It has none, can't use \
-                or save the latest version, has lost the index, or has a version that a restore has removed.",
+                or save the latest version, has lost the index, or has a version that a restore has removed. It is also reported if \
+                the router serves only tenants, and no tenant has a key.",
             threshold: format!("The index counts as lost after {}.", millis(limit::VIEW_AGE_MS_MAX)),
             remedy: "Run `cairn apply` with the latest file. It names each router that doesn't follow, with the cause.",
         }

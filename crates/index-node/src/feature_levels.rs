@@ -75,12 +75,22 @@ impl Node {
     }
 
     /// Switches the latest level on at once if all support it. An operator who has set a longer delay keeps that.
+    /// Only for a new cluster: in an upgrade, a router of the last release may be about to reconnect.
     pub(crate) async fn raise_level_early(&self) -> Result<(), Status> {
         let is_usual = self.config.feature_level_delay_s <= Config::default().feature_level_delay_s;
         if is_usual && self.supported_level().await.level == FeatureLevel::LATEST {
             self.switch_on(FeatureLevel::LATEST).await?;
         }
         Ok(())
+    }
+
+    /// Waits for a level if the leader is about to switch it on.
+    pub(crate) async fn reaches_level_soon(&self, level: FeatureLevel) -> bool {
+        let end = Instant::now() + 3 * CHECK_EVERY;
+        while self.config.feature_level_delay_s == 0 && self.feature_level() < level && Instant::now() < end {
+            tokio::time::sleep(CHECK_EVERY / 20).await;
+        }
+        self.feature_level() >= level
     }
 
     /// Why the cluster lacks a level, and what to do.

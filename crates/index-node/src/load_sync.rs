@@ -270,6 +270,10 @@ impl Table {
             && let Some(notes) = &router.notes
         {
             self.known_routers.hear(&router.router, notes, now);
+            if notes.state.as_ref().is_some_and(|state| state.is_stopping) {
+                self.findings.remove(&router.router);
+                return;
+            }
             self.findings.insert(
                 router.router.clone(),
                 (

@@ -49,7 +49,7 @@ pub struct ApplyArgs {
     /// Longest wait for the routers.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = cairn_cli::time)]
     timeout: Micros,
-    /// File with the cluster token, which only this command needs.
+    /// File with the cluster token, without which nothing is stored.
     #[arg(long, value_name = "FILE", env = "CAIRN_APPLY_TOKEN_FILE")]
     token_file: Option<PathBuf>,
     /// Base URL of a router that must follow, in addition to those that the index knows; repeat for more.
@@ -92,27 +92,31 @@ fn print_valid(args: &ApplyArgs, path: &Path) {
 async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
     // Those who only look need no cluster token, though their environment may name its file.
     let token = args.token_file.as_ref().filter(|file| !args.dry_run || file.exists());
-    let index = args.access.with_cluster_token(token);
+    let index = args.access.with_cluster_token(token).through_elections();
     let (present, before) = Content::fetch(&index, 0).await?;
-    let next = match file {
+    let mut next = match file {
         Some(file) => file.content(&before.keys)?,
         None => Content::fetch(&index, args.rollback.unwrap_or_default())
             .await?
             .1
             .with_keys_of(&before)?,
     };
+    let rollout = Rollout::new(&index, &args.access.access, &args.router)?;
+    // After a restore, routers have a later version than the index.
+    let is_restored = match &present {
+        Some(present) => rollout.has_router_beyond(present).await?,
+        None => false,
+    };
+    if is_restored {
+        next.keys.distrust(&before.keys);
+    }
     let changes = difference::between(&before, &next);
     if !args.json {
         print_changes(present.as_ref(), &changes);
     }
 
     let number = present.as_ref().map_or(0, |present| present.number);
-    let rollout = Rollout::new(&index, &args.access.access, &args.router)?;
-    let unchanged = match present.clone().filter(|_| next == before) {
-        // After a restore, routers have a later version than the index.
-        Some(present) if args.dry_run || !rollout.has_router_beyond(&present).await? => Some(present),
-        Some(_) | None => None,
-    };
+    let unchanged = present.clone().filter(|_| next == before && !is_restored);
     let conflict = conflict(args, present.as_ref(), unchanged.is_some());
     if args.dry_run {
         if args.json {
@@ -148,6 +152,11 @@ async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
     } else {
         let (serving, all) = (routers.len() - failures.len(), counted(routers.len() as u64, "router"));
         output::line(format!("version {} is in force at {serving} of {all}", version.number));
+    }
+    if args.router.is_empty() {
+        output::note(
+            "These are the routers that have reported to the index lately. To check for others, name all with --router.",
+        );
     }
     for (place, problem) in &failures {
         output::note(format!("router {place}: {problem}"));

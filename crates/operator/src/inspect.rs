@@ -11,7 +11,7 @@ pub mod status;
 pub mod top;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use cairn_cli::output;
@@ -28,6 +28,10 @@ use self::access::{AccessArgs, explained, with_option_names};
 
 /// Longest wait for one index node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// An election ends within this time.
+const ELECTION_TIME: Duration = Duration::from_secs(10);
+/// Pause between two rounds over the nodes.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Where an index node may listen on this host: the first node of `cairn up`, and a node with the default
 /// configuration.
 const LOCAL_INDEX: [&str; 2] = ["127.0.0.1:8100", "127.0.0.1:7400"];
@@ -51,6 +55,9 @@ pub struct IndexAccess {
     /// The addresses to use, once known.
     #[arg(skip)]
     found: Arc<OnceCell<Vec<String>>>,
+    /// For how long calls are repeated while nodes are temporarily unavailable.
+    #[arg(skip)]
+    patience: Duration,
 }
 
 impl IndexAccess {
@@ -113,7 +120,15 @@ impl IndexAccess {
         let credentials = self.credentials()?;
         let has_ca = self.access.security()?.tls_ca_file.is_some();
         let mut last = anyhow::anyhow!("no index node is given; use --index HOST:PORT");
-        for address in self.addresses().await? {
+        let (addresses, began) = (self.addresses().await?, Instant::now());
+        let mut may_recover = false;
+        for (tries, address) in addresses.iter().cycle().enumerate() {
+            if tries > 0 && tries % addresses.len() == 0 {
+                if !std::mem::take(&mut may_recover) || began.elapsed() >= self.patience {
+                    break;
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
             let channel = credentials.client_channel(address).map_err(|error| explained(&error))?;
             match tokio::time::timeout(REPLY_TIMEOUT, request(channel)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
@@ -125,6 +140,7 @@ impl IndexAccess {
                     "{address} isn't an index node, but an HTTP server such as a router; use an index node's `listen` address"
                 ),
                 Ok(Err(status)) if status.code() == tonic::Code::Unavailable => {
+                    may_recover = true;
                     last = anyhow::anyhow!(
                         "index node {address} is temporarily unavailable ({}); retry, or name another node with --index",
                         status.message()
@@ -145,6 +161,14 @@ impl IndexAccess {
         let mut index = self.clone();
         index.access.cluster_token_file = file.cloned().or(index.access.cluster_token_file);
         index
+    }
+
+    /// The same index, with calls that outlast an election. They must be safe to repeat.
+    pub fn through_elections(self) -> Self {
+        Self {
+            patience: ELECTION_TIME,
+            ..self
+        }
     }
 
     /// Whether the user has named an index, or one listens on this host.

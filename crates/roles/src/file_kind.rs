@@ -103,7 +103,8 @@ pub fn read_fleet(file: &Path) -> anyhow::Result<(FleetConfig, toml::Table)> {
 
     let invalid = || format!("{} is invalid", file.display());
     let sections = "the file of `cairn apply` takes the sections [[tenant]], [[pool]] and [queue]";
-    let config: FleetConfig = config_file::parse(&text, &settings::commented::<FleetConfig>())
+    let config: FleetConfig = toml::from_str(&text)
+        .map_err(|error| anyhow::anyhow!(config_text::fault(&error, &text, &settings::commented::<FleetConfig>())))
         .with_context(|| format!("{}; {sections}", invalid()))?;
     config.validate().with_context(invalid)?;
     Ok((config, text.parse()?))

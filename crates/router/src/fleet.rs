@@ -75,6 +75,8 @@ pub(crate) struct Fleet {
     pub is_training: bool,
     /// The SLOs under `[queue]`.
     general_targets: cairn_routing::Targets,
+    /// The [generation](crate::live::Sections::generation) of the settings that it was built with.
+    pub generation: u64,
     /// The `known` names that are adapters.
     known_adapters: BTreeSet<String>,
     /// The aliases in force, each with the name that the alias stands for.
@@ -122,6 +124,7 @@ impl Default for Fleet {
             built: None,
             is_training: false,
             general_targets: Default::default(),
+            generation: 0,
             known_adapters: BTreeSet::new(),
             aliases: BTreeMap::new(),
             sections: Vec::new(),

@@ -50,6 +50,8 @@ pub(crate) struct Live {
 /// The pools and the queue.
 #[derive(Clone, Default)]
 pub(crate) struct Sections {
+    /// Counts the changes, so that a request can tell whether its fleet has them.
+    pub generation: u64,
     pub pools: Vec<PoolConfig>,
     pub aliases: AliasMap,
     pub queue: Arc<QueueConfig>,
@@ -133,6 +135,7 @@ impl Live {
         inputs.warnings = warnings;
 
         let sections = Sections {
+            generation: self.sections().generation + 1,
             digests: Digests::of((update.clients, &update.tenants), &config, &update.aliases),
             gateway_queue: Arc::new(self.for_gateways(&config.queue, &inputs.objectives)),
             pools: config.pool,

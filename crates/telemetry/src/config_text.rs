@@ -147,6 +147,15 @@ fn sections_with(key: &str, default: &str) -> Vec<String> {
     found
 }
 
+/// The line of an error and its explanation. Unlike the library's own text, it doesn't quote the line, which may hold a secret.
+#[must_use]
+pub fn fault(error: &toml::de::Error, text: &str, default: &str) -> String {
+    let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+    let line = 1 + before.filter(|byte| *byte == b'\n').count();
+    let explained = explain(error, text, default);
+    format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

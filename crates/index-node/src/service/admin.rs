@@ -180,6 +180,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn add_member(&self, request: Request<v1::AddMemberRequest>) -> Result<Response<v1::MembersReply>, Status> {
+        self.check_may_name_address(&request).await?;
         if let Target::Leader(address) = self.node.target("add_member", &request).await? {
             return self
                 .node
@@ -217,6 +218,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::ReplaceMemberRequest>,
     ) -> Result<Response<v1::MembersReply>, Status> {
+        self.check_may_name_address(&request).await?;
         if let Target::Leader(address) = self.node.target("replace_member", &request).await? {
             return self
                 .node
@@ -240,6 +242,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::UpdateMemberRequest>,
     ) -> Result<Response<v1::MembersReply>, Status> {
+        self.check_may_name_address(&request).await?;
         if let Target::Leader(address) = self.node.target("update_member", &request).await? {
             return self
                 .node

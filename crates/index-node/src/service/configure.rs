@@ -78,10 +78,7 @@ impl Service {
             )));
         }
         self.seed().await?;
-        if node.feature_level() < FeatureLevel::OPERATIONS {
-            node.raise_level_early().await?;
-        }
-        if node.feature_level() < FeatureLevel::OPERATIONS {
+        if !node.keeps_history().await? && !node.reaches_level_soon(FeatureLevel::OPERATIONS).await {
             return Err(Status::failed_precondition(format!(
                 "`cairn apply` needs feature level {}, and the cluster has {}: {}",
                 FeatureLevel::OPERATIONS.0,

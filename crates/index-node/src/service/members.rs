@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use cairn_net::cause_of;
+use cairn_net::security::AllRights;
 use cairn_proto::v1;
 use cairn_raft_store::{ChangeError, Peer};
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::Service;
 use crate::config::{bare_address, check_address, is_on_this_host, is_unspecified};
@@ -76,6 +77,21 @@ impl Service {
             address,
             store: probe.store,
         })
+    }
+
+    /// The leader sends the cluster token to the address that a caller names. Every router's host has the operators' token, and
+    /// could so get the right to apply. A node that lags doesn't know whether there is a configuration, so it first catches up.
+    pub(super) async fn check_may_name_address<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        if request.extensions().get::<AllRights>().is_some() {
+            return Ok(());
+        }
+        self.node.catch_up(None).await?;
+        if self.present_version().is_none() {
+            return Ok(());
+        }
+        Err(Status::permission_denied(
+            "in a cluster with a configuration, only the cluster token may name a member's address; name its file with --token-file",
+        ))
     }
 
     /// Lists a change of the members. A node that joins or moves by itself names no author, and is no operator.

@@ -17,6 +17,10 @@ use super::{Caller, Credentials};
 /// Longest name of a call that is repeated in an error.
 const CALL_BYTES_MAX: usize = 64;
 
+/// The extension of a call that has the cluster token, or needs none.
+#[derive(Clone, Copy)]
+pub struct AllRights;
+
 /// A gRPC service that checks the token of each call.
 #[derive(Clone)]
 pub struct Guarded<S> {
@@ -88,13 +92,24 @@ where
         self.service.poll_ready(cx)
     }
 
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
         let (service, call) = names(request.uri().path());
         let authorization = request.headers().get(http::header::AUTHORIZATION);
         let Err(status) = self
             .credentials
             .admit(service, &call, authorization.map(http::HeaderValue::as_bytes))
         else {
+            let sent = authorization
+                .and_then(|value| bearer(value.as_bytes()))
+                .unwrap_or_default();
+            if self
+                .credentials
+                .tokens()
+                .of(Caller::IndexNode)
+                .is_none_or(|tokens| tokens.matches(sent))
+            {
+                request.extensions_mut().insert(AllRights);
+            }
             return Either::Left(self.service.call(request));
         };
         if let Some(left_out) = self.credentials.shared.refused_calls.take() {

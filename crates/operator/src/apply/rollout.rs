@@ -23,6 +23,9 @@ const RETRIED_WITHIN: Duration = Duration::from_secs(12);
 /// A router that runs reports to the index within this time.
 const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 
+/// A router finds another index node within this time if its own hangs.
+const SILENCE_MS_MAX: u64 = 15_000;
+
 /// The result for one router.
 #[derive(Serialize)]
 pub(super) struct Outcome {
@@ -112,7 +115,9 @@ impl<'a> Rollout<'a> {
         let call = self
             .index
             .call(|mut admin| async move { admin.routers(RoutersRequest {}).await });
-        Ok(call.await?.routers)
+        let mut routers = call.await?.routers;
+        routers.retain(|router| !router.state.as_ref().is_some_and(|state| state.is_training));
+        Ok(routers)
     }
 
     async fn present_at_ms(&self) -> anyhow::Result<u64> {
@@ -182,10 +187,16 @@ fn phase_of(router: &RouterStatus, times: std::ops::RangeInclusive<u64>, refusal
             "follows its own file; set follow = \"cluster\" there, remove the sections, and restart it".into(),
         )
     } else if router.silent_ms > 0 {
-        Phase::Failed(format!(
-            "doesn't answer. It had {own} when it last reported, {} s ago. The index forgets it after ten minutes",
+        let problem = format!(
+            "doesn't answer. It had {own} when it last reported, {} s ago. If it is gone for good, nothing is left to do: the index \
+             forgets it after ten minutes",
             router.silent_ms / 1_000
-        ))
+        );
+        if router.silent_ms > SILENCE_MS_MAX {
+            Phase::Failed(problem)
+        } else {
+            Phase::Pending(problem)
+        }
     } else if state.version_at_ms > *times.end() {
         Phase::Failed(format!(
             "has {own} with a later time than the index's; correct the index nodes' clocks. If a clock was wrong before, delete \

@@ -64,10 +64,14 @@ impl Content {
 
     /// These settings with the keys of the `present` version.
     pub(super) fn with_keys_of(self, present: &Self) -> anyhow::Result<Self> {
-        let config = self.settings.config();
-        let config = config.map_err(|problem| anyhow!("that version is no longer valid: {problem}"))?;
+        let tenants = |content: &Self| {
+            let config = content.settings.config();
+            config
+                .map(|config| config.tenant)
+                .map_err(|problem| anyhow!("a version is no longer valid: {problem}"))
+        };
         Ok(Self {
-            keys: present.keys.kept_for(&config.tenant),
+            keys: present.keys.kept_for(&tenants(present)?, &tenants(&self)?),
             settings: self.settings,
         })
     }

@@ -18,6 +18,9 @@ pub struct MembersArgs {
     change: Option<Change>,
     #[command(flatten)]
     access: IndexAccess,
+    /// File with the cluster token. After the first `cairn apply`, `add`, `replace` and `update` need it.
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_APPLY_TOKEN_FILE")]
+    token_file: Option<std::path::PathBuf>,
     #[command(flatten)]
     author: Author,
     /// Print JSON.
@@ -73,7 +76,12 @@ pub fn run(args: MembersArgs) -> anyhow::Result<()> {
         check_id_is_free(&args.access, *id, address)?;
     }
     let author = &args.author;
-    let reply: MembersReply = block_on(args.access.call(|mut admin| {
+    let names_address = matches!(
+        args.change,
+        Some(Change::Add { .. } | Change::Update { .. } | Change::Replace { .. })
+    );
+    let index = (args.access).with_cluster_token(args.token_file.as_ref().filter(|_| names_address));
+    let reply: MembersReply = block_on(index.call(|mut admin| {
         let change = args.change.clone();
         async move {
             match change {

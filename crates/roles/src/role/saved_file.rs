@@ -80,13 +80,7 @@ impl SavedFile {
 
 /// The file's settings, or the fault.
 fn parse<R: Role>(text: &str, at_start: &Table) -> Result<Table, String> {
-    // The library's own text quotes the line, which may hold a secret.
-    let fault = |error: toml::de::Error| {
-        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        let line = 1 + before.filter(|byte| *byte == b'\n').count();
-        let explained = config_text::explain(&error, text, &settings::commented::<R::Config>());
-        format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
-    };
+    let fault = |error| config_text::fault(&error, text, &settings::commented::<R::Config>());
     let config: R::Config = toml::from_str(text).map_err(fault)?;
     // Flags and variables may complete a file that is invalid alone.
     let was_valid = at_start

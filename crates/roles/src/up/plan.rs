@@ -326,8 +326,8 @@ impl Plan {
             i + 1,
             quoted(&self.data.join(format!("index-{}", i + 1))),
         );
-        if self.tier.is_some() {
-            // Routers credit a directory only from feature level 2 on.
+        if self.tier.is_some() || self.applied.is_some() {
+            // Routers credit a directory only from feature level 2 on, and an apply needs level 3.
             text.push_str("feature_level_delay_s = 0\n");
         }
         for (peer, port) in self.index.iter().enumerate() {

@@ -96,9 +96,14 @@ impl Tenants {
         }
     }
 
+    /// The number of tenants in force.
+    pub(crate) fn count(&self) -> usize {
+        self.0.load().tenants.len()
+    }
+
     /// Whether more than one tenant is in force.
     pub(crate) fn are_several(&self) -> bool {
-        self.0.load().tenants.len() > 1
+        self.count() > 1
     }
 
     /// Whether a tenant with another secret has access to what `own` uses. `grants` says that of a limited tenant's models.

@@ -112,6 +112,7 @@ impl Cluster {
             fleet.remember(&self.memory);
         }
         let sections = self.live.sections();
+        fleet.generation = sections.generation;
         fleet.general_targets = sections.queue.targets();
         fleet.configure(&sections.pools, &sections.aliases);
         fleet.share_unchanged_pools(&self.fleet());
@@ -149,6 +150,13 @@ impl Cluster {
         let asked = Some(Instant::now());
         self.rebuild();
         wait_until(|| self.fleet.load().built >= asked).await;
+    }
+
+    /// Whether settings have changed since a `fleet` was built. If so, waits for a fleet that has them.
+    pub(crate) async fn has_outdated(&self, fleet: &Fleet) -> bool {
+        let generation = self.live.sections().generation;
+        wait_until(|| self.fleet.load().generation >= generation).await;
+        fleet.generation < generation
     }
 
     /// Checks all engines, and waits until the fleet has the current state. Any number of callers cause a bounded load.

@@ -15,6 +15,12 @@ use crate::config::{Config, ConfigError, PoolConfig, QueueConfig, TenantConfig, 
 pub use keys::Keys;
 use stored::{FORMAT, decode, encode};
 
+const NO_NAME: &str = "is not a name; write 1 to 256 bytes, without control characters or spaces at an end";
+
+fn is_name(text: &str) -> bool {
+    (1..=256).contains(&text.len()) && text.trim() == text && !text.contains(char::is_control)
+}
+
 /// The tenants, pools and queue of all routers that follow the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -36,8 +42,8 @@ impl FleetConfig {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut names = HashSet::new();
         for (i, tenant) in self.tenant.iter().enumerate() {
-            let (key, problem) = if tenant.name.trim().is_empty() {
-                ("name", "is empty; write a name")
+            let (key, problem) = if !is_name(&tenant.name) {
+                return Err(ConfigError::new(&format!("tenant[{i}].name"), NO_NAME.into()));
             } else if !names.insert(&tenant.name) {
                 ("name", "another tenant has the same name; use another one")
             } else if tenant.weight == 0 {
@@ -54,6 +60,13 @@ impl FleetConfig {
             return Err(ConfigError::new(&format!("tenant[{i}].{key}"), problem));
         }
 
+        let has_names = |pool: &PoolConfig| pool.aliases.iter().chain([&pool.name]).all(|name| is_name(name));
+        if let Some(i) = self.pool.iter().position(|pool| !has_names(pool)) {
+            return Err(ConfigError::new(
+                &format!("pool[{i}]"),
+                format!("its name or an alias {NO_NAME}"),
+            ));
+        }
         let is_of_host = |pool: &PoolConfig| {
             let own = pool.of_host();
             !own.policy.is_empty() || !own.pass_through_url.is_empty()

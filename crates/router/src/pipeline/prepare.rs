@@ -285,11 +285,23 @@ impl Preparer {
         &self,
         request: Received,
         options: &ExplainOptions,
-        journal: Option<&mut Journal>,
+        mut journal: Option<&mut Journal>,
     ) -> Result<Prepared, Box<(Received, ApiError)>> {
-        let fleet = self.cluster.fleet();
         let is_sent = journal.is_some();
-        let read = self.read(&fleet, &request.head, &request.body, options, journal).await;
+        let mut may_repeat = true;
+        let read = loop {
+            let fleet = self.cluster.fleet();
+            let read = self
+                .read(&fleet, &request.head, &request.body, options, journal.as_deref_mut())
+                .await;
+            // The `models` of a changed tenant may name an alias that the fleet doesn't have yet.
+            let is_forbidden = read
+                .as_ref()
+                .is_err_and(|error| error.status == http::StatusCode::FORBIDDEN);
+            if !is_forbidden || !std::mem::take(&mut may_repeat) || !Box::pin(self.cluster.has_outdated(&fleet)).await {
+                break read;
+            }
+        };
         let cleared = read.and_then(|(parsed, routing)| {
             if is_sent {
                 self.check_clearance(&request.head, &parsed, &routing.pool)?;
@@ -311,7 +323,14 @@ impl Preparer {
     /// Brings a request up to date with the current fleet, and returns that fleet.
     pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
         let fleet = self.cluster.fleet();
-        request.parsed.check_permission(&fleet, &request.body)?;
+        if let Err(error) = request.parsed.check_permission(&fleet, &request.body) {
+            // An alias may have changed together with the tenant's `models`.
+            let (_, now) = self.tenants.salt(&request.head.headers, None)?;
+            let both = now.zip(request.parsed.tenant.as_ref());
+            let (now, _) = both.filter(|(now, then)| now.name == then.name).ok_or(error)?;
+            request.parsed.tenant = Some(now);
+            request.parsed.check_permission(&fleet, &request.body)?;
+        }
         let target = request.parsed.target(&fleet)?;
         if target.pool.name != request.routing.pool.name {
             self.check_clearance(&request.head, &request.parsed, target.pool)?;

@@ -80,7 +80,7 @@ impl Keys {
                 }
                 (None, Some(own), _) => own.secret.clone(),
                 (None, None, Some(first)) if !before.had_tenants => derived_secret(first.value()),
-                (None, None, _) => rand::random::<[u8; 32]>().to_vec(),
+                (None, None, _) => random_secret(),
             };
             let is_given = config.secret_file.is_some();
             next.tenants.insert(
@@ -95,16 +95,32 @@ impl Keys {
         Ok(next)
     }
 
-    /// The keys for a rollback to these `tenants`: the present ones. A tenant that was deleted since then has none.
+    /// The keys for a rollback from the `present` tenants to the `restored` ones. They are the present keys, so a tenant that was
+    /// deleted has none. A tenant stops sharing a secret that its restored section doesn't name.
     #[must_use]
-    pub fn kept_for(&self, tenants: &[TenantConfig]) -> Self {
-        let mut next = self.without_tenants(tenants);
-        let present = tenants
-            .iter()
-            .filter_map(|tenant| self.tenants.get_key_value(&tenant.name));
-        next.tenants
-            .extend(present.map(|(name, keys)| (name.clone(), keys.clone())));
+    pub fn kept_for(&self, present: &[TenantConfig], restored: &[TenantConfig]) -> Self {
+        let files = HashMap::<_, _>::from_iter(present.iter().map(|tenant| (&tenant.name, &tenant.secret_file)));
+        let mut next = self.without_tenants(restored);
+        for tenant in restored {
+            let Some(mut own) = self.tenants.get(&tenant.name).cloned() else {
+                continue;
+            };
+            if own.is_given && files.get(&tenant.name) != Some(&&tenant.secret_file) {
+                (own.secret, own.is_given) = (random_secret(), false);
+            }
+            next.tenants.insert(tenant.name.clone(), own);
+        }
         next
+    }
+
+    /// Gives a new secret to each tenant that has none of its keys from a restored `backup`. Its name may have been given to
+    /// another tenant since.
+    pub fn distrust(&mut self, backup: &Self) {
+        for (name, own) in self.tenants.iter_mut().filter(|(_, own)| !own.is_given) {
+            if !backup.hashes(name).iter().any(|key| own.hashes.contains(key)) {
+                own.secret = random_secret();
+            }
+        }
     }
 
     /// How many keys a tenant has.
@@ -172,6 +188,10 @@ impl Keys {
             ..Self::default()
         }
     }
+}
+
+fn random_secret() -> Vec<u8> {
+    rand::random::<[u8; 32]>().to_vec()
 }
 
 /// An empty file revokes all keys. A missing file doesn't, because this may be the wrong workstation.

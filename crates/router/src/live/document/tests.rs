@@ -58,6 +58,31 @@ fn tenant_that_drops_its_secret_file_shares_no_more() {
 }
 
 #[test]
+fn rollback_ends_a_shared_secret() {
+    let (sharing, _) = next(&Keys::default(), &[("a", &[1], true), ("b", &[2], true)]).unwrap();
+    let separate = ["a", "b"].map(|name| TenantConfig::new(name, name.into()));
+    let present = separate.clone().map(|tenant| TenantConfig {
+        secret_file: Some("secret".into()),
+        ..tenant
+    });
+    for (restored, shares) in [(&separate, false), (&present, true)] {
+        let tenants = sharing.kept_for(&present, restored).tenants_of(restored);
+        assert_eq!(tenants[0].secret == tenants[1].secret, shares);
+    }
+}
+
+#[test]
+fn name_with_only_new_keys_gets_no_secret_of_a_backup() {
+    let (backup, _) = next(&Keys::default(), &[("a", &[1], false), ("b", &[2], false)]).unwrap();
+    let (mut latest, _) = next(&backup, &[("a", &[1, 3], false), ("b", &[4], false)]).unwrap();
+    latest.distrust(&backup);
+    assert_eq!(
+        ["a", "b"].map(|name| latest.secret_differs(&backup, name)),
+        [false, true]
+    );
+}
+
+#[test]
 fn key_has_one_tenant_and_a_tenant_few_keys() {
     let problem = |tenants| next(&Keys::default(), tenants).err().unwrap();
     assert!(problem(&[("a", &[1], false), ("b", &[2, 1], false)]).contains("tenant a has the same key"));
@@ -68,7 +93,7 @@ fn key_has_one_tenant_and_a_tenant_few_keys() {
 fn refused_version_and_rollback_bring_no_key_back() {
     let (mut old, _) = next(&Keys::default(), &[("a", &[1, 2], false), ("b", &[3], false)]).unwrap();
     let (new, _) = next(&old, &[("a", &[2, 3, 4], false)]).unwrap();
-    let rolled_back = new.kept_for(&["a", "b"].map(|name| TenantConfig::new(name, name.into())));
+    let rolled_back = new.kept_for(&[], &["a", "b"].map(|name| TenantConfig::new(name, name.into())));
     assert_eq!([rolled_back.count("a"), rolled_back.count("b")], [3, 0]);
     old.revoke_by(&new);
     assert_eq!([old.count("a"), old.count("b")], [1, 0]);
@@ -79,6 +104,13 @@ fn invalid_sections_are_named() {
     let tenant = "[[tenant]]\nname = 'a'\napi_key_file = 'k'\n";
     for (text, field) in [
         (format!("{tenant}{tenant}"), "tenant[1].name"),
+        (tenant.replace("'a'", "'a '"), "tenant[0].name"),
+        (tenant.replace("'a'", "\"a\\nb\""), "tenant[0].name"),
+        (
+            tenant.replace("'a'", &format!("'{}'", "a".repeat(300))),
+            "tenant[0].name",
+        ),
+        ("pool = [{ name = 'm', aliases = [\"a\\nb\"] }]".into(), "pool[0]"),
         (format!("{tenant}weight = 0"), "tenant[0].weight"),
         (format!("{tenant}class = 'gold'"), "tenant[0].class"),
         ("queue.service_tiers = { flex = 'batch' }".into(), "queue.service_tiers"),

@@ -83,13 +83,7 @@ fn code_lines(content: &[u8]) -> Vec<String> {
 }
 
 fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    // The library's own text quotes the line, which may hold a key by mistake.
-    toml::from_str(text).map_err(|error| {
-        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        let line = 1 + before.filter(|byte| *byte == b'\n').count();
-        let explained = config_text::explain(&error, text, KEYS);
-        format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
-    })
+    toml::from_str(text).map_err(|error| config_text::fault(&error, text, KEYS))
 }
 
 /// The string value that a line sets. For any other line, all quoted text before a comment.

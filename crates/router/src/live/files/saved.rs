@@ -184,6 +184,10 @@ impl OwnFile {
             .as_ref()
             .is_ok_and(|config| config.follow != self.at_start.follow)
         {
+            let listed = Saved::tenants_file(reader, &lists.tenants_file).key_files(|list| &list.tenants);
+            let is_listed =
+                |tenant: &TenantConfig| listed.as_ref().is_none_or(|files| files.contains(&tenant.api_key_file));
+            lists.of_tenants_file.tenants.retain(is_listed);
             obstacles.restart = Some(Restart::Setting("follow"));
             obstacles.sections_differ = true;
             return obstacles;

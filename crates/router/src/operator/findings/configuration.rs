@@ -23,6 +23,7 @@ pub(super) fn state(operator: &Operator) -> RouterState {
         refused_at_ms: progress.refused.unwrap_or_default().at_ms,
         problem: progress.problem.unwrap_or_default(),
         is_stopping: operator.admission.is_draining(),
+        is_training: operator.config.training.enabled,
     }
 }
 
@@ -35,7 +36,7 @@ pub(crate) fn to_json(operator: &Operator) -> Value {
         "version": stamp.map(|stamp| stamp.number),
         "applied_at_ms": stamp.map(|stamp| stamp.at_ms),
         "needs_key": live.tenants.are_required(),
-        "tenants": live.tenants.all().len(),
+        "tenants": live.tenants.count(),
         "digests": live.sections().digests,
     })
 }
@@ -63,6 +64,10 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
         ),
         (None, Some(problem)) => add(problem, "give the router a data_dir that it can write to"),
         (_, None) => {}
+    }
+    if live.tenants.clients() == Clients::Tenants && live.tenants.count() == 0 {
+        let problem = "no tenant has a key, so every client gets status 401";
+        add(problem.into(), "apply a file with a [[tenant]] and its key");
     }
     if view.age_ms() > VIEW_AGE_MS_MAX {
         let problem = match own {
