@@ -125,9 +125,8 @@ pub struct Overlay {
 /// for the key is a duplicate, except for the entry that computes the blocks.
 fn duplicates(entries: &SlotMap<OverlayId, OverlayEntry>, list: &[OverlayId], id: OverlayId, is_ready: bool) -> u32 {
     let others = list.iter().filter(|other| **other != id).map(|other| &entries[*other]);
-    let there = others.filter(|other| other.slot == entries[id].slot);
-    let exists = there.map(|other| other.ready).max();
-    if exists.is_some_and(|exists| !exists || !is_ready) {
+    let mut there = others.filter(|other| other.slot == entries[id].slot).peekable();
+    if there.peek().is_some() && !(is_ready && there.any(|other| other.ready)) {
         STRIDE
     } else {
         0
@@ -273,7 +272,7 @@ impl Overlay {
         self.entries_of[at] += 1;
         for key in &prefix.keys {
             let list = self.by_key.entry(*key).or_default();
-            if list.len() < MAX_PER_KEY && !list.contains(&id) {
+            if list.len() < MAX_PER_KEY && list.last() != Some(&id) {
                 self.duplicates[at] += duplicates(&self.entries, list, id, prefix.ready);
                 list.push(id);
             }
@@ -404,9 +403,14 @@ impl Overlay {
         if self.by_expiry.is_empty() {
             return;
         }
-        for at in (STRIDE as usize - 1..keys.len()).step_by(STRIDE as usize) {
-            for id in self.by_key.get(&keys[at]).into_iter().flatten() {
-                let blocks = at as u32 + 1;
+        let strided = keys.iter().skip(STRIDE as usize - 1).step_by(STRIDE as usize);
+        let lists = Vec::from_iter(strided.map(|key| self.by_key.get(key).map_or(&[][..], |list| list)));
+
+        // Each turn of a conversation is an entry, so long runs of keys have the same entries. Only the end of a run counts.
+        let mut blocks = 0;
+        for run in lists.chunk_by(|a, b| a == b) {
+            blocks += run.len() as u32 * STRIDE;
+            for id in run[0] {
                 out.raise(self.entries[*id].slot, Computed { blocks, before: 0 });
             }
         }
