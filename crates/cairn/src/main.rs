@@ -1,6 +1,7 @@
 //! The `cairn` binary: the list of subcommands, the version and the allocator. Library crates implement the subcommands.
 
 mod allocator;
+mod encoder_threads;
 
 use std::process::ExitCode;
 
@@ -92,6 +93,7 @@ impl Drop for FlushLog {
 }
 
 fn main() -> ExitCode {
+    encoder_threads::start_none();
     let _flush_log = FlushLog;
     let mut command = help::by_task(Cli::command());
     let cli = Cli::from_arg_matches(&command.get_matches_mut());

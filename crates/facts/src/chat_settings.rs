@@ -14,7 +14,7 @@ pub struct ChatSettings {
 }
 
 /// An engine's `--reasoning-parser`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ReasoningParser {
     /// The engine doesn't say whether it has one.
     #[default]

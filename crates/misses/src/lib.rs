@@ -23,7 +23,7 @@ mod records;
 pub use cause::{Cause, Causes};
 pub use comparison::{Comparison, Hits};
 pub use detector::{Detector, Prompt};
-pub use outline::Outline;
+pub use outline::{MessageHashes, Outline, ToolHashes};
 pub use recent_losses::{Loss, RecentLosses};
 
 /// The limits from which a loss is large, which the table of checks quotes.

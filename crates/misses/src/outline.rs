@@ -4,6 +4,7 @@ mod json;
 mod system;
 
 use crate::hash::{hash, identity, join};
+pub use json::{MessageHashes, ToolHashes};
 pub(crate) use system::System;
 
 /// Number of turns in which a router looks for one that it has served. Of 8 routers, each has one with a probability of 99 %.
@@ -55,6 +56,7 @@ pub(crate) struct Turn {
 }
 
 /// The hashes of one message.
+#[derive(Clone, Copy, Debug)]
 struct Message {
     is_answer: bool,
     /// Stays if the client strips reasoning, reorders arguments or clears the result of a call.

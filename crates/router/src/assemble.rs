@@ -17,6 +17,7 @@ use crate::live::Live;
 use crate::metrics::{Metrics, at_zero};
 use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
+use crate::pipeline::admit::reading_memory::ReadingMemory;
 use crate::pipeline::admit::shares::Shares;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::prepare::Preparer;
@@ -121,7 +122,8 @@ fn proxy(
         tenants: cluster.live.tenants.clone(),
         engine_keys,
         checks_engine_keys: config.checks_engine_keys(),
-        tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
+        tokenizers: Arc::new(Tokenizers::new(budget, from_engine, config.prompt_cache_bytes)),
+        reading_memory: ReadingMemory::new(config.body_memory_bytes),
         metrics: metrics.clone(),
     });
     let notable = chooser.decisions.notable.clone();

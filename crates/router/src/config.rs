@@ -123,8 +123,12 @@ pub struct Config {
     pub access_log: bool,
     /// Largest accepted request body in bytes.
     pub max_body_bytes: usize,
-    /// Maximum memory in bytes for all bodies that are being received or wait for an engine.
+    /// Maximum memory in bytes for all bodies that are being received or wait for an engine. Reading their prompts takes up to
+    /// half as much again.
     pub body_memory_bytes: usize,
+    /// Maximum memory in bytes for the messages, tools and token ids that the router keeps from earlier turns, for all models. It
+    /// needs about six times the size of the open conversations. 0: none are kept.
+    pub prompt_cache_bytes: usize,
     /// Maximum time in ms for each 32 KiB of a request body to arrive. A body that takes longer as a whole may lose its memory
     /// to one that waits.
     pub body_timeout_ms: u64,
@@ -363,6 +367,7 @@ impl Default for Config {
             access_log: false,
             max_body_bytes: 64 << 20,
             body_memory_bytes: 512 << 20,
+            prompt_cache_bytes: 256 << 20,
             body_timeout_ms: 30_000,
             max_connections: 8_192,
             idle_timeout_ms: 75_000,

@@ -134,6 +134,7 @@ impl From<JsonError> for ApiError {
     fn from(error: JsonError) -> Self {
         let code = match &error {
             JsonError::Encoding { .. } => "invalid_utf8",
+            JsonError::TooManyValues { .. } => "too_many_values",
             JsonError::Malformed { .. }
             | JsonError::Truncated { .. }
             | JsonError::TooDeep { .. }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cairn_facts::{ChatSettings, ReasoningParser};
 use cairn_index::IndexState;
-use cairn_tokens::ModelTokens;
+use cairn_tokens::{Digest, ModelTokens};
 use http::{HeaderMap, HeaderValue, Method, header};
 
 use crate::api::routes::{names_an_engines_api, route};
-use crate::api::{Endpoint, StreamFormat};
+use crate::api::{Conversation, Endpoint, StreamFormat};
 use crate::body::{Chat, Content, EditPlan, Fields, NameScope, PromptInput, Renames, ScannedBody};
-use crate::body::{earlier_turn, edit, form, outline, parse_object, sglang};
+use crate::body::{FullChat, PartCache, Source, earlier_turn, edit, form, sglang, vllm};
 use crate::front::models::name_in;
 use crate::metrics::interruption::Interruption;
 use crate::output::recorder::Recorder;
@@ -57,7 +57,7 @@ pub fn request_fields(endpoint: &str, body: &Bytes) -> Result<RequestFields, Str
     let fields = Fields::read(&scanned, &members, endpoint).map_err(|error| error.to_string())?;
     let turns = match &fields.chat {
         Some(Chat::Plain(turns)) => Some(turns.messages()),
-        Some(Chat::Full(_) | Chat::Unknown(_)) | None => None,
+        Some(Chat::Full) | None => None,
     };
     let prompts = fields.prompt.map(|raw| match PromptInput::parse(raw) {
         Ok(PromptInput::Texts(texts)) => Ok(Prompts::Texts(texts)),
@@ -111,11 +111,16 @@ pub fn read_everything(endpoint: &str, body: &Bytes) -> Result<(), String> {
     let members = scanned.members();
     let fields = Fields::read(&scanned, &members, endpoint).map_err(|error| error.to_string())?;
     black_box(fields.prompt.map(PromptInput::parse));
-    black_box(outline::of(fields.chat.as_ref(), endpoint, false));
+    if let Some(Chat::Plain(turns)) = &fields.chat {
+        black_box(turns.outline());
+    }
     black_box(Options::read(&scanned, endpoint).ok());
 
-    let mut object = parse_object(scanned.strict()).unwrap_or_default();
+    let object = Content::members(&scanned);
     black_box(Content::of(&object, None, 16).hashes(0));
+    black_box(earlier_turn(endpoint, &object));
+    let cache = PartCache::new(1 << 30);
+    let source = Source::new(&scanned, &cache, Digest::default());
     let settings = ChatSettings {
         release: Some([1, 0, 1]),
         ..ChatSettings::default()
@@ -127,8 +132,16 @@ pub fn read_everything(endpoint: &str, body: &Bytes) -> Result<(), String> {
         reads_reasoning: Some(true),
     };
     let conversation = endpoint.api().prompt.conversation();
-    black_box(conversation.map(|conversation| sglang::chat_of(conversation, &object, &[converter])));
-    black_box(earlier_turn(endpoint, &mut object));
+    black_box(conversation.map(|conversation| sglang::chat_of(conversation, &source, &[converter])));
+    let chat = match conversation {
+        None => FullChat::read(&source),
+        Some(Conversation::Messages) => vllm::chat_of_messages(&source, &[]),
+        Some(Conversation::Responses) => vllm::chat_of_responses(&source),
+    };
+    if let Some(mut chat) = chat {
+        vllm::merge_system(&source, &mut chat);
+        black_box(chat.outline());
+    }
 
     let renames = Renames::find(&scanned, &NameScope::new("secret", "tenant")).map_err(|error| error.to_string())?;
     let plan = EditPlan {

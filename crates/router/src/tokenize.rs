@@ -1,6 +1,7 @@
 //! A pool's tokenizer: encodes prompts within a time budget, long prompts on a blocking thread.
 
 mod audit;
+pub(crate) mod conversion;
 pub(crate) mod engine_check;
 pub(crate) mod find;
 pub(crate) mod from_engine;
@@ -9,6 +10,7 @@ mod kinds;
 pub(crate) mod pools;
 mod run;
 pub(crate) mod samples;
+mod threads;
 mod tokens;
 mod verification;
 
@@ -19,7 +21,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use cairn_facts::{ChatKind, dialect};
 use cairn_index::EngineType;
-use cairn_tokens::{LoadOptions, ModelTokens, Pipeline};
+use cairn_tokens::{Digest, LoadOptions, ModelTokens, Pipeline, Shared};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -35,22 +37,40 @@ use find::{Place, load, locate, options_of};
 pub(crate) use input::{EncodeInput, start_of};
 pub(crate) use kinds::Kind;
 use kinds::Kinds;
-use run::{BUDGET_MAX, EncodeFailed, run};
+use run::{BUDGET_MAX, Encode, EncodeFailed};
 pub(crate) use run::{Plan, ids};
+use threads::EncoderThreads;
 pub(crate) use tokens::{Degraded, Tokens};
 pub(crate) use verification::{Verification, Verifications};
 
-/// The fast encoder encodes texts up to this length on the request's I/O thread: under 2 ms at 30 MB/s with cold
+/// The fast encoder encodes new texts up to this length on the request's I/O thread: under 2 ms at 30 MB/s with cold
 /// caches.
 const INLINE_BYTES_FAST: usize = 48 * 1024;
 /// The same limit for the reference encoder, which reaches 1 MB/s.
 const INLINE_BYTES_REFERENCE: usize = 2 * 1024;
-/// Maximum number of encodes on blocking threads at once, per pool. Further encodes wait within the time budget.
+/// Maximum number of long encodes on other threads at once, per pool. Further encodes wait within the time budget.
 const BLOCKING_MAX: usize = 4;
 /// Time before a comparison with the engines that gave no result is repeated.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time before a tokenizer that couldn't be loaded is searched again.
 const LOAD_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// What the tokenizers of all pools share.
+pub(crate) struct Encoders {
+    shared: Arc<Shared>,
+    threads: EncoderThreads,
+}
+
+/// For whom a prompt is encoded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Job {
+    /// Stands for the tenant and the cache salt. What the router has cached serves only the scope that it came from.
+    pub scope: Digest,
+    /// A prompt that must be longer than this is rejected, however it is tokenized.
+    pub tokens_max: Option<u32>,
+    /// Whether the request will probably wait, and so can leave the I/O thread to others.
+    pub can_wait: bool,
+}
 
 /// The tokenizer of one pool, which may not be loaded yet.
 pub(crate) struct PoolTokenizer {
@@ -65,6 +85,7 @@ pub(crate) struct PoolTokenizer {
     /// Running mean of the encoding time in ns per KiB.
     ns_per_kib: AtomicU64,
     blocking: Arc<Semaphore>,
+    encoders: Arc<Encoders>,
 }
 
 /// The last search for a tokenizer and the last comparison with the engines.
@@ -92,8 +113,19 @@ pub(crate) struct Budget {
     pub per_kib: Duration,
 }
 
-impl Default for PoolTokenizer {
-    fn default() -> Self {
+impl Encoders {
+    /// The cache of token ids takes at most `cache_bytes`.
+    fn new(cache_bytes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            shared: Shared::new(cache_bytes),
+            threads: EncoderThreads::default(),
+        })
+    }
+}
+
+impl PoolTokenizer {
+    /// A tokenizer that isn't loaded yet.
+    fn new(encoders: Arc<Encoders>) -> Self {
         Self {
             loaded: ArcSwapOption::empty(),
             loading: tokio::sync::Mutex::new(()),
@@ -102,11 +134,10 @@ impl Default for PoolTokenizer {
             search: Mutex::new(Search::default()),
             ns_per_kib: AtomicU64::new(0),
             blocking: Arc::new(Semaphore::new(BLOCKING_MAX)),
+            encoders,
         }
     }
-}
 
-impl PoolTokenizer {
     /// The tokenizer's state, as text for operators.
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
         let mut text = self.search.lock().result.clone();
@@ -135,7 +166,7 @@ impl PoolTokenizer {
         Some(Self {
             loaded: ArcSwapOption::new(Some(self.get()?)),
             search: Mutex::new(search),
-            ..Self::default()
+            ..Self::new(Arc::clone(&self.encoders))
         })
     }
 
@@ -265,6 +296,7 @@ impl PoolTokenizer {
         let loaded = place.and_then(|place| {
             let options = LoadOptions {
                 by_class,
+                shared: Arc::clone(&self.encoders.shared),
                 ..options_of(pool)?
             };
             Ok((load(&place, options)?, place.description))
@@ -275,8 +307,6 @@ impl PoolTokenizer {
                     Pipeline::Fast => format!("{source}, fast"),
                     Pipeline::Reference { reason } => format!("{source}, reference encoder: {reason}"),
                 };
-                // Builds the encoder's tables, which would slow down the first request.
-                let _ = tokens.encode_prompt(&"warm up the tables of the encoder. ".repeat(256), true);
                 self.loaded.store(Some(Arc::new(tokens)));
                 tracing::info!(tokenizer = description, "tokenizer loaded");
                 description
@@ -314,15 +344,13 @@ impl PoolTokenizer {
         }
     }
 
-    /// Encodes `input` within `budget`, by a plan of [`Self::plan`]. Rejects a prompt that must be longer than
-    /// `tokens_max`, however tokenized. A request that `can_wait` doesn't encode on its I/O thread.
+    /// Encodes `input` within `budget`, by a plan of [`Self::plan`].
     pub(crate) async fn encode(
         &self,
         input: &Arc<EncodeInput>,
         plan: Option<Plan>,
         budget: Budget,
-        tokens_max: Option<u32>,
-        can_wait: bool,
+        job: Job,
     ) -> Result<Tokens, ApiError> {
         let Some(tokens) = self.get() else {
             return Ok(Tokens::unknown(Degraded::NoTokenizer));
@@ -331,7 +359,7 @@ impl PoolTokenizer {
             return Ok(Tokens::unknown(Degraded::Mismatch));
         };
         let bytes = input.byte_len();
-        if let Some(max) = tokens_max
+        if let Some(max) = job.tokens_max
             && bytes > tokens.chars_max(max as usize)
             && input.surely_longer_than(&tokens, max as usize)
         {
@@ -339,12 +367,28 @@ impl PoolTokenizer {
             return Err(too_long(max, &format!("at least {least}")));
         }
         let started = Instant::now();
-        let limit = self.limit_for(bytes, budget);
-        let encoded = if bytes <= inline_bytes(&tokens) && !can_wait && !input.has_many_parts() {
-            run(&tokens, input, plan, started + limit)
-        } else {
-            let encoded = Box::pin(self.run_blocking(tokens, (Arc::clone(input), plan), started, limit)).await;
-            encoded.unwrap_or_else(|| Ok(Tokens::unknown(Degraded::Budget)))
+        let encode = Encode {
+            tokens,
+            input: Arc::clone(input),
+            plan,
+            scope: job.scope,
+            deadline: started + self.limit_for(bytes, budget),
+        };
+        let inline_max = inline_bytes(&encode.tokens);
+        let mut is_long = job.can_wait || input.new_bytes() > inline_max || input.has_many_parts();
+        let mut encoded = None;
+        // Only the fast encoder has tables for each thread.
+        if !is_long && (encode.tokens.pipeline() != Pipeline::Fast || self.encoders.threads.include_current()) {
+            // The ids of a known text may have left the cache, and a template may have changed that text.
+            encoded = encode.up_to(if bytes > inline_max { 2 * inline_max } else { usize::MAX });
+            is_long = true;
+        }
+        let encoded = match encoded {
+            Some(encoded) => encoded,
+            None => {
+                let encoded = Box::pin(self.encode_elsewhere(encode, is_long)).await;
+                encoded.unwrap_or_else(|| Ok(Tokens::unknown(Degraded::Budget)))
+            }
         };
         match encoded {
             Ok(found) => {
@@ -357,33 +401,27 @@ impl PoolTokenizer {
         }
     }
 
-    /// Encodes on a blocking thread. `None` if that exceeds `limit`; the encode then continues and fills the caches.
-    async fn run_blocking(
-        &self,
-        tokens: Arc<ModelTokens>,
-        (input, plan): (Arc<EncodeInput>, Plan),
-        started: Instant,
-        limit: Duration,
-    ) -> Option<Result<Tokens, EncodeFailed>> {
+    /// Encodes on another thread. `None` if that exceeds the deadline; the encode then continues and fills the caches.
+    async fn encode_elsewhere(&self, encode: Encode, is_long: bool) -> Option<Result<Tokens, EncodeFailed>> {
+        // The encoder checks the deadline between two pieces of the text. The timeout bounds a single slow piece.
+        let time = encode.deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(10);
         let work = async {
-            let permit = Arc::clone(&self.blocking).acquire_owned().await.ok()?;
-            tokio::task::spawn_blocking(move || {
-                let encoded = run(&tokens, &input, plan, started + limit);
+            let permit = match is_long {
+                true => Some(Arc::clone(&self.blocking).acquire_owned().await.ok()?),
+                false => None,
+            };
+            let encoding = self.encoders.threads.run(is_long, move || {
+                let encoded = encode.up_to(usize::MAX);
                 drop(permit);
                 encoded
-            })
-            .await
-            .ok()
+            });
+            encoding.await?
         };
-        // The encoder checks the deadline between two pieces of the text. The timeout bounds a single slow piece.
-        tokio::time::timeout(limit + Duration::from_millis(10), work)
-            .await
-            .ok()
-            .flatten()
+        tokio::time::timeout(time, work).await.ok().flatten()
     }
 }
 
-/// The longest text that is encoded on an I/O thread.
+/// The longest new text that is encoded on an I/O thread.
 fn inline_bytes(tokens: &ModelTokens) -> usize {
     match tokens.pipeline() {
         Pipeline::Fast => INLINE_BYTES_FAST,
@@ -409,76 +447,4 @@ pub(crate) fn chat_kind(engines: &[EngineType]) -> Option<ChatKind> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// More than any of these tests needs, also on a busy machine.
-    const BUDGET: Budget = Budget {
-        base: BUDGET_MAX,
-        per_kib: Duration::ZERO,
-    };
-
-    #[tokio::test]
-    async fn blocking_thread_gives_the_same_ids() {
-        let tokenizer = PoolTokenizer::default();
-        tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
-        let text = "a prefix that many requests share, and words. ".repeat(2_000);
-        let tokens = tokenizer.get().unwrap();
-        let want = tokens.encode_prompt(&text, true).unwrap();
-        let input = EncodeInput::Texts {
-            texts: vec![text],
-            add_special: true,
-        };
-        let plan = tokenizer.plan(&input, &[EngineType::Vllm], RuleSet::of([ChatKind::Vllm], &[]));
-        let got = tokenizer
-            .encode(&Arc::new(input), plan, BUDGET, None, false)
-            .await
-            .unwrap();
-        assert_eq!(got.prompts, [want]);
-        assert_eq!(got.degraded, None);
-    }
-
-    #[tokio::test]
-    async fn prompt_far_too_long_is_rejected_without_encoding() {
-        let tokenizer = PoolTokenizer::default();
-        tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
-        let content = "x".repeat(16 << 20);
-        let chat = serde_json::json!({"messages": [{"role": "user", "content": content}]});
-        let input = Arc::new(EncodeInput::Chat(chat));
-        let plan = tokenizer.plan(&input, &[EngineType::Vllm], RuleSet::of([ChatKind::Vllm], &[]));
-        let error = tokenizer
-            .encode(&input, plan, BUDGET, Some(4096), false)
-            .await
-            .unwrap_err();
-        assert_eq!(error.code, "context_length_exceeded");
-        assert!(error.message.contains("4096") && error.message.contains("at least"));
-    }
-
-    #[tokio::test]
-    async fn only_tokens_before_doubtful_tools_are_used() {
-        let tokenizer = PoolTokenizer::default();
-        tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
-        let engines = [EngineType::Vllm];
-        tokenizer
-            .verifications()
-            .set(EngineType::Vllm, Kind::Tools, Verification::Differs);
-        let system = "Look closely. ".repeat(30);
-        let messages = serde_json::json!([{"role": "system", "content": system}, {"role": "user", "content": "a"}]);
-        let tools = serde_json::json!([{"type": "function", "function": {"name": "f"}}]);
-        for (chat, degraded) in [
-            (serde_json::json!({"messages": messages}), None),
-            (
-                serde_json::json!({"messages": messages, "tools": tools}),
-                Some(Degraded::Mismatch),
-            ),
-        ] {
-            let input = Arc::new(EncodeInput::Chat(chat));
-            let plan = tokenizer.plan(&input, &engines, RuleSet::of([ChatKind::Vllm], &[]));
-            let got = tokenizer.encode(&input, plan, BUDGET, None, true).await.unwrap();
-            assert_eq!(got.degraded, degraded);
-            let text = tokenizer.get().unwrap().decode(&got.prompts[0], false).unwrap();
-            assert!(text.contains(&system[..400]), "{text}");
-            assert_eq!(text.contains("<|im_end|>"), degraded.is_none(), "{text}");
-        }
-    }
-}
+mod tests;

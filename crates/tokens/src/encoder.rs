@@ -1,11 +1,13 @@
 //! The encoders of one tokenizer: the reference implementation (the `tokenizers` crate), and a fast one (`fastokens`)
 //! that is used if both give the same ids.
 
+mod fast;
+
 use crate::Token;
 use crate::error::EncodeError;
 use crate::files::Files;
-use crate::segments::Splitter;
-use fastokens::AddedTokenPolicy;
+use crate::segments::{Segment, Splitter};
+use fast::Fast;
 use serde_json::Value;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,11 +28,9 @@ pub enum Pipeline {
 /// The encoders, and the special tokens added to a prompt.
 pub(crate) struct Encoder {
     reference: Tokenizer,
-    fast: Option<fastokens::Tokenizer>,
+    fast: Option<Fast>,
     fast_failed: AtomicBool,
     reference_reason: String,
-    /// Which added tokens the fast encoder looks for in a segment.
-    in_segments: AddedTokenPolicy,
     /// Ids of the added tokens, sorted.
     pub added: Vec<Token>,
     /// Ids of the special tokens before a prompt.
@@ -74,10 +74,6 @@ impl Encoder {
             fast: None,
             fast_failed: AtomicBool::new(false),
             reference_reason: "turned off".to_owned(),
-            in_segments: match splitter.removes_added_tokens() {
-                true => AddedTokenPolicy::None,
-                false => AddedTokenPolicy::All,
-            },
             added: added.iter().map(|(id, _)| *id).collect(),
             before,
             after,
@@ -88,7 +84,7 @@ impl Encoder {
                 object.insert("truncation".to_owned(), Value::Null);
                 object.insert("padding".to_owned(), Value::Null);
             }
-            match encoder.build_fast(file, &added) {
+            match encoder.build_fast(file, &added, &splitter) {
                 Ok(fast) => encoder.fast = Some(fast),
                 Err(reason) => encoder.reference_reason = reason,
             }
@@ -99,7 +95,7 @@ impl Encoder {
     }
 
     /// Creates the fast encoder, and compares it with the reference encoder on fixed texts.
-    fn build_fast(&self, file: Value, added: &[(Token, AddedToken)]) -> Result<fastokens::Tokenizer, String> {
+    fn build_fast(&self, file: Value, added: &[(Token, AddedToken)], splitter: &Splitter) -> Result<Fast, String> {
         // The reference encoder numbers added tokens consecutively, whatever ids the file gives; the fast encoder uses
         // the ids of the file.
         let listed = file["added_tokens"].as_array().into_iter().flatten();
@@ -112,9 +108,7 @@ impl Encoder {
         if listed.into_iter().any(moved) {
             return Err("the ids of added tokens have gaps".to_owned());
         }
-        let fast = catch_unwind(AssertUnwindSafe(|| fastokens::Tokenizer::from_json(file)))
-            .map_err(|_| "the fast encoder panicked while it was built".to_owned())?
-            .map_err(|e| e.to_string())?;
+        let fast = Fast::new(file, splitter)?;
         let mut texts: Vec<String> = CORPUS.iter().map(|t| (*t).to_owned()).collect();
         texts.push(CORPUS.join(" "));
         for (_, token) in added.iter().take(64) {
@@ -122,8 +116,15 @@ impl Encoder {
         }
         for text in texts {
             let reference = self.encode_reference(&text).map_err(|e| e.to_string())?;
-            let same = encode_fast(&fast, &text, AddedTokenPolicy::All).is_some_and(|ids| ids == reference);
-            if !same {
+            let mut ids = Vec::new();
+            let encoded = splitter.for_each_segment(&text, |segment| {
+                match segment {
+                    Segment::Token(id) => ids.push(id),
+                    Segment::Text(segment) => ids.extend(fast.encode(segment).ok_or(())?),
+                }
+                Ok::<_, ()>(true)
+            });
+            if encoded.is_err() || ids != reference {
                 return Err("the fast encoder differs from the reference encoder on the check texts".to_owned());
             }
         }
@@ -133,7 +134,7 @@ impl Encoder {
     /// Encodes a segment from the splitter, without the surrounding special tokens.
     pub fn encode_segment(&self, text: &str) -> Result<Vec<Token>, EncodeError> {
         if let Some(fast) = self.fast.as_ref().filter(|_| !self.fast_failed.load(Ordering::Relaxed)) {
-            match encode_fast(fast, text, self.in_segments) {
+            match fast.encode(text) {
                 Some(ids) => return Ok(ids),
                 None => self.disable_fast(),
             }
@@ -195,15 +196,6 @@ impl std::fmt::Debug for Encoder {
             .field("pipeline", &self.pipeline())
             .finish_non_exhaustive()
     }
-}
-
-/// Encodes a text with the fast encoder; `None` on failure.
-///
-/// `fastokens` runs inputs of 64 KiB and more on a separate thread pool, in addition to the router's threads. Most
-/// texts are split into much smaller segments first.
-fn encode_fast(fast: &fastokens::Tokenizer, text: &str, added: AddedTokenPolicy) -> Option<Vec<Token>> {
-    let encode = || fast.encode_with_policy(text, false, added);
-    catch_unwind(AssertUnwindSafe(encode)).ok()?.ok()
 }
 
 /// Adds the tokens that `tokenizer_config.json` defines, as `transformers` does. Returns whether any token was new.

@@ -42,11 +42,13 @@ pub(crate) struct Files {
     pub model_type: Option<String>,
     /// Whether `tokenizer` has the rules of the tokenizer's class instead of the file's.
     pub follows_class: bool,
+    /// `tokenizer_config.json`.
+    config: Map<String, Value>,
 }
 
 impl Files {
-    /// Reads the files of a model directory. See [`crate::LoadOptions::by_class`].
-    pub fn read(dir: &Path, by_class: bool) -> Result<Self, LoadError> {
+    /// Reads the files of a model directory.
+    pub fn read(dir: &Path) -> Result<Self, LoadError> {
         let tokenizer = read(&dir.join("tokenizer.json"), TOKENIZER_BYTES_MAX)?;
         let config_path = dir.join("tokenizer_config.json");
         let config = match read_optional(&config_path)? {
@@ -70,11 +72,17 @@ impl Files {
             let model = parse(&model_path, &bytes)?;
             files.model_type = model.get("model_type").and_then(Value::as_str).map(str::to_owned);
         }
-        let model_type = files.model_type.as_deref().unwrap_or_default();
-        if by_class && let Some(rebuilt) = crate::classes::rebuilt(&files.tokenizer, &config, model_type) {
-            (files.tokenizer, files.follows_class) = (rebuilt, true);
-        }
+        files.config = config;
         Ok(files)
+    }
+
+    /// Gives `tokenizer` the rules of its class. See [`crate::LoadOptions::by_class`].
+    pub fn follow_class(&mut self) {
+        let model_type = self.model_type.as_deref().unwrap_or_default();
+        if let Some(rebuilt) = crate::classes::rebuilt(&self.tokenizer, &self.config, model_type) {
+            self.tokenizer = rebuilt;
+            self.follows_class = true;
+        }
     }
 
     /// Creates the content from texts instead of files.

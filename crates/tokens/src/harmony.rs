@@ -9,6 +9,7 @@ mod schema;
 
 use crate::Token;
 use crate::error::ChatError;
+use crate::items::{Items, NO_ITEMS};
 use crate::request::{ChatRequest, invalid};
 use serde_json::Value as Json;
 use std::fmt::Write;
@@ -55,16 +56,21 @@ impl Marks {
 }
 
 /// Renders a request. `today` is the date that the engine shows to the model.
-pub(crate) fn render(request: &ChatRequest<'_>, tools: Option<&[Json]>, today: &str) -> Result<Vec<Piece>, ChatError> {
-    let functions = tools.unwrap_or_default();
-    let (instructions, rest) = messages::split_instructions(request.messages)?;
+pub(crate) fn render(
+    request: &ChatRequest<'_>,
+    tools: Option<&dyn Items>,
+    today: &str,
+) -> Result<Vec<Piece>, ChatError> {
+    let functions = Vec::from_iter(tools.unwrap_or(&NO_ITEMS).iter().map(|tool| tool.json));
+    let all = Vec::from_iter(request.messages.iter().map(|message| message.json));
+    let (instructions, rest) = messages::split_instructions(&all)?;
     let mut out = Pieces::default();
     out.message("system", &system_text(request, !functions.is_empty(), today)?);
     if instructions.as_ref().is_some_and(|text| !text.is_empty()) || !functions.is_empty() {
         let mut sections = Vec::new();
         sections.extend(instructions.map(|text| messages::instructions_text(&text)));
         if !functions.is_empty() {
-            sections.push(tools_text(functions)?);
+            sections.push(tools_text(&functions)?);
         }
         out.message("developer", &sections.join("\n\n"));
     }
@@ -132,7 +138,7 @@ fn system_text(request: &ChatRequest<'_>, has_functions: bool, today: &str) -> R
 }
 
 /// Describes functions as TypeScript declarations.
-fn tools_text(tools: &[Json]) -> Result<String, ChatError> {
+fn tools_text(tools: &[&Json]) -> Result<String, ChatError> {
     let mut out = "# Tools\n\n## functions\n\nnamespace functions {\n\n".to_owned();
     for tool in tools {
         let function = &tool["function"];

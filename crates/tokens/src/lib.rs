@@ -5,44 +5,51 @@
 //! template runs in an environment like that of `transformers`. The text is encoded as by Python's `tokenizers`. A
 //! prefix that was encoded before only costs a hash and a copy.
 //!
-//! This crate opens no socket and logs no prompt. Only the bounded segment cache keeps prompt text, and never exposes
-//! that text.
+//! This crate opens no socket and logs no prompt. The bounded segment cache keeps token ids under a [`Digest`] of their
+//! text, and serves them only within the [`Terms::scope`] that they came from.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod cache;
 mod classes;
 mod detokenizer;
+mod digest;
 mod embedded;
 mod encoder;
 mod error;
 mod files;
 mod format;
 mod harmony;
+mod items;
 mod media;
 mod messages;
 mod model;
 mod numbers;
 mod options;
+mod passes;
 mod request;
 mod sample;
-mod segment_cache;
 mod segments;
 mod sglang;
+mod shared;
 mod small_map;
 mod template;
 
+pub use cache::{Cache, CacheStats};
 pub use detokenizer::{Detokenizer, Piece};
+pub use digest::Digest;
 pub use embedded::EMBEDDED_FILES;
 pub use encoder::Pipeline;
 pub use error::{ChatError, EncodeError, LoadError};
 pub use format::ContentFormat;
-pub use model::{ModelTokens, Prompt, PromptEnd, Rendered};
+pub use items::{Item, Items, Memo};
+pub use model::{ModelTokens, Prompt, PromptEnd, Rendered, Terms};
 pub use numbers::{json_text, parse_json};
 pub use options::{ContentFormatOption, LoadOptions, WallClock};
 pub use request::{ChatRequest, ChatRules, PlainMessage, SglangRelease, Truncate};
 pub use sample::SampleReport;
-pub use segment_cache::CacheStats;
 pub use sglang::rewrites_schema as sglang_rewrites_schema;
+pub use shared::Shared;
 
 /// A token id, as used by tokenizers and engines.
 pub type Token = u32;

@@ -6,7 +6,8 @@
 
 use crate::error::ChatError;
 use crate::format::ContentFormat;
-use crate::request::{PlainMessage, invalid};
+use crate::items::{Items, Reading, Shape, Slot};
+use crate::request::{ChatRules, PlainMessage, invalid};
 use crate::small_map::mapping;
 use minijinja::Value as Jinja;
 use serde_json::{Map, Value as Json};
@@ -47,6 +48,7 @@ const BILLING_HEADER: &str = "x-anthropic-billing-header";
 pub(crate) struct Message<'a> {
     pub role: &'a str,
     pub content: Content<'a>,
+    has_media: bool,
     fields: Vec<(&'static str, Jinja)>,
 }
 
@@ -75,25 +77,22 @@ pub(crate) enum PartKind<'a> {
 /// A conversation, and whether it contains media.
 #[derive(Debug, Clone)]
 pub(crate) struct Conversation<'a> {
-    pub messages: Vec<Message<'a>>,
+    messages: Vec<Slot<Message<'a>>>,
     pub has_media: bool,
 }
 
 impl<'a> Conversation<'a> {
-    /// Converts `messages` for a template that expects this content format.
-    pub fn read(messages: &'a [Json], format: ContentFormat) -> Result<Self, ChatError> {
-        if messages.is_empty() {
+    /// Converts `messages` for a template that expects this content format. With `is_continued`, all messages stay open,
+    /// because a merge of system messages can make any of them the last one.
+    pub fn read(messages: &'a dyn Items, format: ContentFormat, is_continued: bool) -> Result<Self, ChatError> {
+        if messages.count() == 0 {
             return Err(invalid("messages", "must contain at least one message"));
         }
-        let mut out = Self {
-            messages: Vec::with_capacity(messages.len()),
-            has_media: false,
-        };
-        for message in messages {
-            let read = read_message(message, format, &mut out.has_media)?;
-            out.messages.push(read);
-        }
-        Ok(out)
+        let mut has_media = false;
+        let read = |message| read_message(message, format, &mut has_media);
+        let settling = if is_continued { 0 } else { messages.count() };
+        let messages = Slot::all(messages, Shape::Message(ChatRules::Vllm, format), settling, read)?;
+        Ok(Self { messages, has_media })
     }
 
     /// Converts messages that consist only of roles and texts.
@@ -102,13 +101,14 @@ impl<'a> Conversation<'a> {
             return Err(invalid("messages", "must contain at least one message"));
         }
         let nothing_else = Map::new();
-        let read = |message: &'a PlainMessage<'a>| -> Result<Message<'a>, ChatError> {
+        let read = |message: &'a PlainMessage<'a>| -> Result<Slot<Message<'a>>, ChatError> {
             let (content, _) = content_of(&message.role, vec![Part::of(&message.content)], format);
-            Ok(Message {
+            Ok(Slot::Open(Message {
                 role: &message.role,
                 content,
+                has_media: false,
                 fields: read_fields(&nothing_else, &message.role)?,
-            })
+            }))
         };
         Ok(Self {
             messages: messages.iter().map(read).collect::<Result<_, _>>()?,
@@ -119,40 +119,48 @@ impl<'a> Conversation<'a> {
     /// Changes developer messages to system messages, and merges all system messages into one at the start. For
     /// templates that don't support the developer role.
     pub fn developer_to_system(&mut self) {
-        if !self.messages.iter().any(|m| m.role == "developer") {
+        if self.with_role("developer").next().is_none() {
             return;
         }
-        for message in self.messages.iter_mut().filter(|m| m.role == "developer") {
+        let open = self.messages.iter_mut().filter_map(Slot::open_mut);
+        for message in open.filter(|m| m.role == "developer") {
             message.role = "system";
             message.fields.retain(|(name, _)| *name != "tools");
         }
-        let system = self.messages.iter().filter(|m| m.role == "system").count();
-        if system <= 1 && self.messages.first().is_some_and(|m| m.role == "system") {
+        let is_system = |slot: &Slot<Message<'_>>| slot.open().is_some_and(|m| m.role == "system");
+        if self.with_role("system").count() <= 1 && self.messages.first().is_some_and(is_system) {
             return;
         }
-        let mut merged: Vec<String> = Vec::new();
-        for message in self.messages.iter().filter(|m| m.role == "system") {
-            let text = message.content.joined_text();
-            if !text.is_empty() {
-                merged.push(text);
-            }
-        }
-        self.messages.retain(|m| m.role != "system");
-        let content = Content::Text(merged.join("\n\n").into());
-        self.messages.insert(
-            0,
-            Message {
-                role: "system",
-                content,
-                fields: Vec::new(),
-            },
-        );
+
+        let texts = self.with_role("system").map(|m| m.content.joined_text());
+        let texts: Vec<String> = texts.filter(|text| !text.is_empty()).collect();
+        let merged = Message {
+            role: "system",
+            content: Content::Text(texts.join("\n\n").into()),
+            has_media: false,
+            fields: Vec::new(),
+        };
+        self.messages.retain(|slot| !is_system(slot));
+        self.messages.insert(0, Slot::Open(merged));
+    }
+
+    /// The system messages, or the developer messages. These are never settled.
+    fn with_role(&self, role: &'static str) -> impl Iterator<Item = &Message<'a>> {
+        self.messages
+            .iter()
+            .filter_map(Slot::open)
+            .filter(move |m| m.role == role)
+    }
+
+    /// The last message of a continued chat.
+    pub fn last_mut(&mut self) -> Option<&mut Message<'a>> {
+        self.messages.last_mut()?.open_mut()
     }
 
     /// Returns the conversation with a marker in place of every media item.
     pub fn with_marks(&self) -> Self {
         let mut marked = self.clone();
-        for message in &mut marked.messages {
+        for message in marked.messages.iter_mut().filter_map(Slot::open_mut) {
             if let Content::Parts(parts) = &mut message.content {
                 for part in parts.iter_mut().filter(|p| matches!(p.kind, PartKind::Media(_))) {
                     part.kind = PartKind::Text(MEDIA_MARK.into());
@@ -164,11 +172,15 @@ impl<'a> Conversation<'a> {
     }
 
     pub fn to_jinja(&self) -> Jinja {
-        self.messages.iter().map(Message::to_jinja).collect::<Vec<_>>().into()
+        Slot::to_jinja(&self.messages)
     }
 }
 
-impl Message<'_> {
+impl Reading for Message<'_> {
+    fn is_settled(&self) -> bool {
+        !self.has_media && self.role != "system" && self.role != "developer"
+    }
+
     fn to_jinja(&self) -> Jinja {
         let content = match &self.content {
             Content::Text(text) => Jinja::from(text.as_ref()),
@@ -240,6 +252,7 @@ fn read_message<'a>(message: &'a Json, format: ContentFormat, has_media: &mut bo
     Ok(Message {
         role,
         content,
+        has_media: media,
         fields: read_fields(message, role)?,
     })
 }
@@ -455,12 +468,13 @@ fn arguments(arguments: Option<&Json>) -> Jinja {
 
 /// Converts tools as the engine's request model does: fields in a fixed order, defaults filled in, unknown fields
 /// dropped.
-pub(crate) fn tools_to_jinja(tools: &[Json]) -> Result<Jinja, ChatError> {
-    tools
-        .iter()
-        .map(tool_to_jinja)
-        .collect::<Result<Vec<_>, _>>()
-        .map(Jinja::from)
+pub(crate) fn tools_to_jinja(tools: &dyn Items) -> Result<Jinja, ChatError> {
+    let shape = Shape::Tool {
+        rules: ChatRules::Vllm,
+        keeps_schema: true,
+    };
+    let forms = tools.iter().map(|tool| tool.form(shape, tool_to_jinja));
+    forms.collect::<Result<Vec<_>, _>>().map(Jinja::from)
 }
 
 fn tool_to_jinja(tool: &Json) -> Result<Jinja, ChatError> {

@@ -1,21 +1,24 @@
 //! The tokenizer and chat template of one model.
 
 mod chat;
+mod marked;
 
 use crate::Token;
+use crate::cache::CacheStats;
+use crate::digest::Digest;
 use crate::embedded;
-use crate::encoder::{Encoder, Pipeline};
+use crate::encoder::Pipeline;
 use crate::error::{EncodeError, LoadError};
 use crate::files::Files;
 use crate::harmony;
 use crate::options::LoadOptions;
 use crate::sample::{SampleReport, Samples};
-use crate::segment_cache::{CacheStats, SegmentCache};
-use crate::segments::{Segment, Splitter};
+use crate::segments::Segment;
+use crate::shared::{Shared, Vocabulary};
 use crate::template::Templates;
 use std::path::Path;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use xxhash_rust::xxh3::Xxh3;
 
 /// With a budget and only the reference encoder available, a segment above this size isn't encoded. The reference
@@ -25,10 +28,8 @@ const UNSPLIT_BYTES_MAX: usize = 256 << 10;
 /// A tokenizer with its chat templates. Share it in an `Arc`.
 #[derive(Debug)]
 pub struct ModelTokens {
-    encoder: Encoder,
-    splitter: Splitter,
-    cache: Option<SegmentCache>,
-    mismatch_found: AtomicBool,
+    vocabulary: Arc<Vocabulary>,
+    shared: Arc<Shared>,
     templates: Templates,
     /// For models whose prompts vLLM makes in the Harmony format: whether the vocabulary has the format's marks.
     harmony: Option<Result<harmony::Marks, ()>>,
@@ -39,6 +40,14 @@ pub struct ModelTokens {
     bos: Option<Token>,
     fingerprint: u64,
     follows_class: bool,
+}
+
+/// For whom a prompt is encoded, and for how long.
+pub struct Terms<'k> {
+    /// Cached segments serve only prompts with the scope that they were encoded for. Methods without terms use the default.
+    pub scope: Digest,
+    /// Called before each segment that isn't cached, with its length in bytes. Encoding stops if the call returns `false`.
+    pub keep_going: &'k mut dyn FnMut(usize) -> bool,
 }
 
 /// The token ids of a prompt, or of a prefix.
@@ -80,8 +89,7 @@ impl ModelTokens {
     /// # Errors
     /// [`LoadError`], which names the file.
     pub fn load(dir: &Path, options: LoadOptions) -> Result<Self, LoadError> {
-        let files = Files::read(dir, options.by_class)?;
-        Self::build(&files, &dir.join("tokenizer.json"), options)
+        Self::build(Files::read(dir)?, &dir.join("tokenizer.json"), options)
     }
 
     /// Loads the embedded tokenizer: a byte-level BPE with 4,096 entries, and a ChatML template.
@@ -97,14 +105,18 @@ impl ModelTokens {
     /// # Errors
     /// [`LoadError::Template`] if the options contain a template that doesn't compile.
     pub fn embedded_with(options: LoadOptions) -> Result<Self, LoadError> {
-        Self::build(&embedded::files()?, Path::new("the embedded tokenizer"), options)
+        Self::build(embedded::files()?, Path::new("the embedded tokenizer"), options)
     }
 
-    fn build(files: &Files, path: &Path, options: LoadOptions) -> Result<Self, LoadError> {
-        let (encoder, splitter) = Encoder::new(files, options.fast).map_err(|reason| LoadError::Tokenizer {
+    fn build(mut files: Files, path: &Path, options: LoadOptions) -> Result<Self, LoadError> {
+        let shared = Arc::clone(&options.shared);
+        let vocabulary = shared.vocabulary(&mut files, options.by_class, options.fast);
+        let vocabulary = vocabulary.map_err(|reason| LoadError::Tokenizer {
             path: path.to_owned(),
             reason,
         })?;
+
+        let encoder = &vocabulary.encoder;
         let named = |name: &str| {
             files
                 .named
@@ -113,21 +125,17 @@ impl ModelTokens {
                 .map(|(_, token)| token.as_str())
         };
         let bos = named("bos_token").and_then(|t| encoder.token_id(t));
-        let fingerprint = fingerprint(files, &options);
-        let cache =
-            (options.cache_bytes_max > 0 && splitter.can_split()).then(|| SegmentCache::new(options.cache_bytes_max));
+        let fingerprint = fingerprint(&files, &options);
         let marks = harmony::Marks::find(|name| encoder.token_id(name));
         let uses_harmony = match &files.model_type {
             Some(model_type) => model_type == harmony::MODEL_TYPE,
             None => marks.is_some(),
         };
         Ok(Self {
-            encoder,
-            splitter,
-            cache,
-            mismatch_found: AtomicBool::new(false),
+            vocabulary,
+            shared,
             text_bytes_max: options.text_bytes_max,
-            templates: Templates::new(files, options)?,
+            templates: Templates::new(&files, options)?,
             harmony: uses_harmony.then(|| marks.ok_or(())),
             effort_without_thinking: OnceLock::new(),
             samples: Samples::default(),
@@ -146,8 +154,7 @@ impl ModelTokens {
             .map(|prompt| prompt.ids)
     }
 
-    /// Encodes a text prompt within a budget. Before each segment that isn't cached, `keep_going` is called with the
-    /// number of bytes encoded so far; encoding stops if the call returns `false`.
+    /// Encodes a text prompt within a budget.
     ///
     /// # Errors
     /// As [`Self::encode_prompt`].
@@ -155,9 +162,9 @@ impl ModelTokens {
         &self,
         text: &str,
         add_special: bool,
-        keep_going: &mut dyn FnMut(usize) -> bool,
+        terms: &mut Terms<'_>,
     ) -> Result<Prompt, EncodeError> {
-        self.encode(text, text.len(), add_special, Some(keep_going))
+        self.encode(text, text.len(), add_special, Some(terms))
     }
 
     /// Encodes `text[..end]`. Special tokens are appended only if that is the whole text.
@@ -166,31 +173,27 @@ impl ModelTokens {
         text: &str,
         end: usize,
         add_special: bool,
-        keep_going: Option<&mut dyn FnMut(usize) -> bool>,
+        terms: Option<&mut Terms<'_>>,
     ) -> Result<Prompt, EncodeError> {
-        if text.len() > self.text_bytes_max {
-            return Err(EncodeError::TooLong {
-                bytes: text.len(),
-                limit: self.text_bytes_max,
-            });
-        }
+        self.check_length(text.len())?;
         let whole = end == text.len();
         let text = &text[..end];
         let mut ids = Vec::with_capacity(text.len() / 3 + 8);
         if add_special {
-            ids.extend_from_slice(&self.encoder.before);
+            ids.extend_from_slice(&self.vocabulary.encoder.before);
         }
         let before = ids.len();
-        let complete = if self.mismatch_found.load(Ordering::Relaxed) {
-            ids.extend(self.encoder.encode_reference(text)?);
+        let complete = if self.vocabulary.has_mismatch.load(Ordering::Relaxed) {
+            ids.extend(self.vocabulary.encoder.encode_reference(text)?);
             true
         } else {
-            self.encode_segments(text, &mut ids, keep_going)?
+            let scope = self.scope_of_segments(terms.as_deref());
+            self.encode_segments(text, scope, &mut ids, terms)?
         };
         if complete {
             self.samples.offer(text, &ids[before..]);
             if add_special && whole {
-                ids.extend_from_slice(&self.encoder.after);
+                ids.extend_from_slice(&self.vocabulary.encoder.after);
             }
         }
         Ok(Prompt {
@@ -199,15 +202,25 @@ impl ModelTokens {
         })
     }
 
+    fn check_length(&self, bytes: usize) -> Result<(), EncodeError> {
+        let limit = self.text_bytes_max;
+        if bytes > limit {
+            return Err(EncodeError::TooLong { bytes, limit });
+        }
+        Ok(())
+    }
+
     /// Appends the ids of `text`, using cached segments. Returns `false` if `keep_going` stopped the encoding.
     fn encode_segments(
         &self,
         text: &str,
+        scope: Digest,
         ids: &mut Vec<Token>,
-        mut keep_going: Option<&mut dyn FnMut(usize) -> bool>,
+        mut terms: Option<&mut Terms<'_>>,
     ) -> Result<bool, EncodeError> {
-        let mut done = 0;
-        self.splitter.for_each_segment(text, |segment| {
+        let Vocabulary { encoder, splitter, .. } = &*self.vocabulary;
+        let cache = &self.shared.segments;
+        splitter.for_each_segment(text, |segment| {
             let segment = match segment {
                 Segment::Token(id) => {
                     ids.push(id);
@@ -215,32 +228,42 @@ impl ModelTokens {
                 }
                 Segment::Text(segment) => segment,
             };
-            if !self.cache.as_ref().is_some_and(|cache| cache.append(segment, ids)) {
-                if let Some(keep_going) = keep_going.as_mut() {
-                    let too_large = segment.len() > UNSPLIT_BYTES_MAX && self.encoder.pipeline() != Pipeline::Fast;
-                    if too_large || !keep_going(done) {
-                        return Ok(false);
-                    }
-                }
-                let computed = self.encoder.encode_segment(segment)?;
-                ids.extend_from_slice(&computed);
-                if let Some(cache) = &self.cache {
-                    cache.insert(segment, &computed);
+            // A text that can't be split is unlikely to come again.
+            let key = splitter.can_split().then(|| scope.then(segment.as_bytes()));
+            if let Some(key) = key
+                && cache.read(key, |known| ids.extend_from_slice(known)).is_some()
+            {
+                return Ok(true);
+            }
+
+            if let Some(terms) = &mut terms {
+                let too_large = segment.len() > UNSPLIT_BYTES_MAX && encoder.pipeline() != Pipeline::Fast;
+                if too_large || !(terms.keep_going)(segment.len()) {
+                    return Ok(false);
                 }
             }
-            done += segment.len();
+            let computed = encoder.encode_segment(segment)?;
+            ids.extend_from_slice(&computed);
+            if let Some(key) = key {
+                cache.insert(key, computed[..].into(), size_of_val(&computed[..]));
+            }
             Ok(true)
         })
     }
 
+    fn scope_of_segments(&self, terms: Option<&Terms<'_>>) -> Digest {
+        let scope = terms.map(|terms| terms.scope).unwrap_or_default();
+        scope.then(&self.vocabulary.number.to_le_bytes())
+    }
+
     /// Decodes ids to text; `skip_special` omits special tokens.
     pub fn decode(&self, ids: &[Token], skip_special: bool) -> Result<String, EncodeError> {
-        self.encoder.decode(ids, skip_special)
+        self.vocabulary.encoder.decode(ids, skip_special)
     }
 
     /// Whether an id is that of an added token, special or not.
     pub(crate) fn is_added(&self, id: Token) -> bool {
-        self.encoder.added.binary_search(&id).is_ok()
+        self.vocabulary.encoder.added.binary_search(&id).is_ok()
     }
 
     /// Whether a text certainly has more than `tokens_max` tokens, judged by length alone. Like engines, the check
@@ -252,17 +275,17 @@ impl ModelTokens {
 
     /// Maximum length, in characters, of a prompt with `tokens_max` tokens.
     pub fn chars_max(&self, tokens_max: usize) -> usize {
-        tokens_max.saturating_mul(self.encoder.entry_chars_max)
+        tokens_max.saturating_mul(self.vocabulary.encoder.entry_chars_max)
     }
 
     /// Returns the id of a vocabulary entry.
     pub fn token_id(&self, token: &str) -> Option<Token> {
-        self.encoder.token_id(token)
+        self.vocabulary.encoder.token_id(token)
     }
 
     /// Size of the vocabulary, including added tokens.
     pub fn vocab_size(&self) -> usize {
-        self.encoder.vocab_size()
+        self.vocabulary.encoder.vocab_size()
     }
 
     /// Returns the id of the beginning-of-text token, if the model has one.
@@ -282,12 +305,12 @@ impl ModelTokens {
 
     /// Returns which encoder is in use, and why.
     pub fn pipeline(&self) -> Pipeline {
-        self.encoder.pipeline()
+        self.vocabulary.encoder.pipeline()
     }
 
-    /// Returns the counters of the segment cache; zero if the cache is off.
+    /// Returns the counters of the segment cache.
     pub fn cache_stats(&self) -> CacheStats {
-        self.cache.as_ref().map(SegmentCache::stats).unwrap_or_default()
+        self.shared.cache_stats()
     }
 
     /// Compares the sampled encodings with the reference encoder. The comparison is slow, so call this method regularly
@@ -295,14 +318,14 @@ impl ModelTokens {
     pub fn run_samples(&self) -> SampleReport {
         while let Some((text, ids)) = self.samples.take() {
             let same = self
+                .vocabulary
                 .encoder
                 .encode_reference(&text)
                 .is_ok_and(|reference| reference == ids);
             self.samples.count(same);
             if !same {
-                self.encoder.disable_fast();
-                self.mismatch_found.store(true, Ordering::Relaxed);
-                self.cache.iter().for_each(SegmentCache::clear);
+                self.vocabulary.encoder.disable_fast();
+                self.vocabulary.has_mismatch.store(true, Ordering::Relaxed);
             }
         }
         self.samples.report()
@@ -343,8 +366,9 @@ mod tests {
     fn wrong_sample_disables_fast_encoder_and_cache() {
         let tokens = ModelTokens::embedded().unwrap();
         let text = "a short text";
-        let right = tokens.encoder.encode_reference(text).unwrap();
-        tokens.cache.as_ref().unwrap().insert(text, &[7]);
+        let right = tokens.vocabulary.encoder.encode_reference(text).unwrap();
+        let key = tokens.scope_of_segments(None).then(text.as_bytes());
+        tokens.shared.segments.insert(key, [7].into(), 4);
         assert_eq!(
             tokens.encode_prompt(text, false).unwrap(),
             [7],
@@ -359,6 +383,5 @@ mod tests {
         );
         assert_eq!(tokens.encode_prompt(text, false).unwrap(), right);
         assert!(matches!(tokens.pipeline(), Pipeline::Reference { .. }));
-        assert_eq!(tokens.cache_stats().bytes, 0);
     }
 }

@@ -1,5 +1,6 @@
 //! Options for loading a tokenizer, including the limits on work and memory.
 
+use crate::shared::Shared;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::fmt;
@@ -52,8 +53,8 @@ pub struct LoadOptions {
     pub by_class: bool,
     /// Maximum length of a text to encode, in bytes.
     pub text_bytes_max: usize,
-    /// Memory limit of the segment cache in bytes; 0 turns the cache off.
-    pub cache_bytes_max: usize,
+    /// What the model shares with others. By default, it has a cache of its own.
+    pub shared: Arc<Shared>,
     /// Whether to use the fast encoder, if it gives the same ids as the reference encoder.
     pub fast: bool,
     /// Limit on the work of one rendering, in template instructions; producing 64 bytes of text counts as one.
@@ -65,8 +66,8 @@ pub struct LoadOptions {
 /// Maximum length of a text in bytes. A 128k-token context in English has half a megabyte, so 16 MiB is enough for all
 /// current models, and keeps the work of one request below a second.
 pub(crate) const TEXT_BYTES_MAX: usize = 16 << 20;
-/// Size of the segment cache in bytes: enough for about 40,000 segments of 0.5 KiB with their ids.
-pub(crate) const CACHE_BYTES_MAX: usize = 64 << 20;
+/// Size of a model's own segment cache in bytes: enough for the ids of about 50 MB of text.
+const CACHE_BYTES_MAX: usize = 64 << 20;
 /// Maximum work of one rendering, in template instructions. Real templates run tens of instructions per message. This
 /// limit allows conversations of many thousand messages, and about 256 MiB of intermediate text. The limit stops an
 /// endless loop within a second.
@@ -82,7 +83,7 @@ impl Default for LoadOptions {
             exclude_tools_when_tool_choice_none: false,
             by_class: true,
             text_bytes_max: TEXT_BYTES_MAX,
-            cache_bytes_max: CACHE_BYTES_MAX,
+            shared: Shared::new(CACHE_BYTES_MAX),
             fast: true,
             template_fuel: TEMPLATE_FUEL,
             clock: WallClock::default(),

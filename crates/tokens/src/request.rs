@@ -2,6 +2,7 @@
 
 use crate::Token;
 use crate::error::ChatError;
+use crate::items::{Items, NO_ITEMS};
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 
@@ -25,14 +26,14 @@ pub enum SglangRelease {
 }
 
 /// The fields of a chat request that determine the prompt, borrowed from the parsed body.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub struct ChatRequest<'a> {
     /// The engine whose rules apply.
     pub rules: ChatRules,
     /// `messages`: the conversation.
-    pub messages: &'a [Value],
+    pub messages: &'a dyn Items,
     /// `tools`; `None` if absent or null.
-    pub tools: Option<&'a [Value]>,
+    pub tools: Option<&'a dyn Items>,
     /// [`Self::KEEPS_SCHEMAS`].
     pub keeps_schemas: bool,
     /// `tool_choice`: `"none"`, `"auto"`, `"required"` or an object that names a function.
@@ -77,6 +78,28 @@ pub struct Truncate {
     pub from_left: bool,
 }
 
+impl Default for ChatRequest<'_> {
+    fn default() -> Self {
+        Self {
+            rules: ChatRules::default(),
+            messages: &NO_ITEMS,
+            tools: None,
+            keeps_schemas: false,
+            tool_choice: None,
+            documents: None,
+            reasoning_effort: None,
+            reasoning: None,
+            thinking: None,
+            add_generation_prompt: false,
+            continue_final_message: false,
+            add_special_tokens: false,
+            chat_template: None,
+            chat_template_kwargs: None,
+            truncate: None,
+        }
+    }
+}
+
 impl<'a> ChatRequest<'a> {
     /// A member that no engine has. It marks a chat that stands for a body of `/v1/responses`, where SGLang doesn't rewrite
     /// the schemas of tools.
@@ -88,15 +111,26 @@ impl<'a> ChatRequest<'a> {
             .as_object()
             .ok_or_else(|| invalid("body", "must be a JSON object"))?;
         let messages = match body.get("messages") {
-            Some(Value::Array(list)) => list.as_slice(),
+            Some(Value::Array(list)) => list,
             Some(_) => return Err(invalid("messages", "must be a list of messages")),
             None => return Err(invalid("messages", "is missing")),
         };
         let tools = match body.get("tools") {
-            None | Some(Value::Null) => None,
-            Some(Value::Array(list)) => Some(list.as_slice()),
-            Some(_) => return Err(invalid("tools", "must be a list of tools")),
+            Some(Value::Array(list)) => Some(list as &dyn Items),
+            Some(_) | None => None,
         };
+        Self::from_parts(messages, tools, body)
+    }
+
+    /// Like [`Self::from_body`], for a body whose lists of messages and tools were read apart from the other members.
+    pub fn from_parts(
+        messages: &'a dyn Items,
+        tools: Option<&'a dyn Items>,
+        body: &'a Map<String, Value>,
+    ) -> Result<Self, ChatError> {
+        if tools.is_none() && body.get("tools").is_some_and(|tools| !tools.is_null()) {
+            return Err(invalid("tools", "must be a list of tools"));
+        }
         let chat_template_kwargs = match body.get("chat_template_kwargs") {
             None | Some(Value::Null) => None,
             Some(Value::Object(map)) => Some(map),

@@ -13,6 +13,7 @@ use crate::Token;
 use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value;
 use std::collections::HashSet;
+use std::ops::Range;
 use tokenizers::AddedToken;
 
 /// Minimum segment size: a segment ends at the first space after this many bytes. With smaller segments, a cached
@@ -46,6 +47,8 @@ enum AddedTokenSplit {
 pub(crate) struct Splitter {
     split: AddedTokenSplit,
     at_spaces: bool,
+    /// Whether each occurrence of an added token is that token, whatever surrounds it.
+    has_fixed_tokens: bool,
     matcher: Option<AhoCorasick>,
     ids: Vec<Token>,
 }
@@ -79,6 +82,7 @@ impl Splitter {
             split
         };
         Self {
+            has_fixed_tokens: split == AddedTokenSplit::Around && !nest(added),
             split,
             at_spaces,
             matcher,
@@ -94,6 +98,13 @@ impl Splitter {
     /// Whether no [`Segment::Text`] contains an added token.
     pub fn removes_added_tokens(&self) -> bool {
         self.split == AddedTokenSplit::Around
+    }
+
+    /// The part of a text that has the same ids inside any longer text: from the first to the last added token.
+    pub fn fixed_part(&self, text: &str) -> Option<Range<usize>> {
+        let mut found = self.matcher.as_ref().filter(|_| self.has_fixed_tokens)?.find_iter(text);
+        let first = found.next()?;
+        Some(first.start()..found.last().unwrap_or(first).end())
     }
 
     /// Calls `each` for every segment in order, until a call fails or returns `false`. Returns whether all segments
@@ -255,6 +266,15 @@ fn overlap(added: &[(Token, AddedToken)]) -> bool {
         outer.iter().any(|t| matcher.is_match(&t.content))
     };
     inside(&first, &second) || inside(&second, &first)
+}
+
+/// Whether an added token contains another one.
+fn nest(added: &[(Token, AddedToken)]) -> bool {
+    let mut contents = added.iter().map(|(_, token)| token.content.as_str());
+    let Ok(matcher) = AhoCorasick::new(contents.clone()) else {
+        return true;
+    };
+    contents.any(|content| matcher.find_overlapping_iter(content).count() > 1)
 }
 
 fn spaces_are_safe(file: &Value) -> bool {

@@ -13,6 +13,7 @@ use crate::error::ChatError;
 use crate::format::ContentFormat;
 use crate::media;
 use crate::model::Rendered;
+use crate::passes::Marks;
 use crate::request::{ChatRequest, PlainMessage, SglangRelease, invalid};
 use crate::template::{CALL_ARGUMENTS, Template, Templates};
 use messages::Messages;
@@ -22,11 +23,12 @@ use std::sync::Arc;
 
 pub use schema::rewrites_schema;
 
-/// Renders a request.
+/// Renders a request. See [`Templates::render`] for `marks`.
 pub(crate) fn render(
     templates: &Templates,
     request: &ChatRequest<'_>,
     release: SglangRelease,
+    marks: Option<&mut Marks>,
 ) -> Result<Rendered, ChatError> {
     // A template may only be sent among the template's arguments.
     let request = &ChatRequest {
@@ -46,12 +48,13 @@ pub(crate) fn render(
         variables,
         tools,
     };
-    let text = scene.render(&messages)?;
+    // Media are searched in the whole text.
+    let text = scene.render(&messages, marks.filter(|_| !messages.has_media))?;
     let known_bytes = match (messages.has_media, scene.template.sglang_format) {
         (false, _) => None,
         // The engine decides where the media go.
         (true, ContentFormat::String) => Some(0),
-        (true, ContentFormat::OpenAi) => Some(media::known_prefix(&text, &scene.render(&messages.with_marks())?)),
+        (true, ContentFormat::OpenAi) => Some(media::known_prefix(&text, &scene.render(&messages.with_marks(), None)?)),
     };
     Ok(Rendered {
         text,
@@ -77,7 +80,7 @@ pub(crate) fn render_plain(
         variables,
         tools: None,
     }
-    .render(&messages)
+    .render(&messages, None)
 }
 
 /// A value of a request. SGLang reads integers beyond 64 bits as floats.
@@ -89,28 +92,29 @@ fn to_jinja(value: &Json) -> Jinja {
 struct Scene<'r> {
     template: Arc<Template>,
     variables: Vec<(&'r str, Jinja)>,
-    tools: Option<Vec<tools::Tool>>,
+    tools: Option<Vec<Jinja>>,
 }
 
 impl Scene<'_> {
     /// If the template fails, SGLang tries once more with bare functions in place of tools.
-    fn render(&mut self, messages: &Messages<'_>) -> Result<String, ChatError> {
+    fn render(&mut self, messages: &Messages<'_>, mut marks: Option<&mut Marks>) -> Result<String, ChatError> {
         let before = self.variables.len();
         self.variables.push(("messages", messages.to_jinja()));
-        let mut rendered = self.render_with_tools(false);
+        let mut rendered = self.render_with_tools(false, marks.as_deref_mut());
         if self.tools.is_some() && matches!(rendered, Err(ChatError::Template { .. })) {
-            rendered = self.render_with_tools(true);
+            rendered = self.render_with_tools(true, marks);
         }
         self.variables.truncate(before);
         rendered
     }
 
-    fn render_with_tools(&mut self, bare: bool) -> Result<String, ChatError> {
+    fn render_with_tools(&mut self, bare: bool, marks: Option<&mut Marks>) -> Result<String, ChatError> {
         if let Some(tools) = &self.tools {
-            let tools: Vec<Jinja> = tools.iter().map(|tool| tool.to_jinja(bare)).collect();
+            let form = if bare { tools::bare } else { Jinja::clone };
+            let tools: Vec<Jinja> = tools.iter().map(form).collect();
             self.variables.push(("tools", tools.into()));
         }
-        self.template.render(&self.variables)
+        self.template.render_marked(&self.variables, marks)
     }
 }
 

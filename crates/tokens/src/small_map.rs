@@ -12,15 +12,19 @@ use minijinja::value::{Enumerator, Object, ObjectRepr};
 const KEYS_MAX: usize = 16;
 
 /// Key-value pairs in insertion order, with unique keys.
-#[derive(Debug)]
-struct SmallMap(Vec<(Value, Value)>);
+#[derive(Debug, Clone)]
+pub(crate) struct SmallMap(pub Vec<(Value, Value)>);
 
 impl SmallMap {
-    fn find(&self, key: &str) -> Option<Value> {
+    pub fn find(&self, key: &str) -> Option<Value> {
         let mut pairs = self.0.iter();
         pairs
             .find(|(known, _)| known.as_str() == Some(key))
             .map(|(_, value)| value.clone())
+    }
+
+    pub fn keys(&self) -> Enumerator {
+        Enumerator::Values(self.0.iter().map(|(key, _)| key.clone()).collect())
     }
 }
 
@@ -38,12 +42,17 @@ impl Object for SmallMap {
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Values(self.0.iter().map(|(key, _)| key.clone()).collect())
+        self.keys()
     }
 
     fn enumerator_len(self: &Arc<Self>) -> Option<usize> {
         Some(self.0.len())
     }
+}
+
+/// The keys and values of a small map from [`mapping`]; `None` for any other value.
+pub(crate) fn pairs_of(value: &Value) -> Option<&[(Value, Value)]> {
+    value.downcast_object_ref::<SmallMap>().map(|map| &map.0[..])
 }
 
 /// Builds a map for a template. If a key is repeated, the last value counts, at the position of the first.

@@ -1,8 +1,11 @@
 //! A compiled chat template, in an environment that behaves like the environment of Python's `transformers`.
 
+mod hooks;
 mod json;
 mod later_system;
+mod loop_inputs;
 mod python;
+mod recorder;
 mod templates;
 mod time;
 
@@ -12,11 +15,14 @@ pub(crate) use templates::{CALL_ARGUMENTS, Templates};
 use crate::error::ChatError;
 use crate::format::{self, ContentFormat};
 use crate::options::WallClock;
+use crate::passes::Marks;
 use crate::small_map::mapping;
 use minijinja::machinery;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{Environment, Error, ErrorKind, UndefinedBehavior, Value};
+use recorder::{RECORDER, Recorder};
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Maximum size of a template. Chat templates in use have 0.3 to 15 KiB.
@@ -24,6 +30,11 @@ const TEMPLATE_BYTES_MAX: usize = 256 << 10;
 
 /// Name of the template in the environment. The name has no file extension, so that nothing is HTML-escaped.
 const NAME: &str = "chat";
+/// Name of the same template with [`hooks`].
+const HOOKED_NAME: &str = "hooked";
+
+/// The number of templates that were ever compiled.
+static COMPILED: AtomicU64 = AtomicU64::new(0);
 
 /// A compiled template.
 #[derive(Debug)]
@@ -42,6 +53,8 @@ pub(crate) struct Template {
     /// Variables that the template reads.
     variables: HashSet<String>,
     source: Arc<str>,
+    /// No other template has this number.
+    number: u64,
 }
 
 impl Template {
@@ -62,7 +75,9 @@ impl Template {
         let format = format::detect(&tree);
         let sglang_format = format::detect_sglang(&tree, source);
         let reads_reasoning = format::reads_field(&tree, "reasoning_content");
+        let loops = loop_inputs::of_template(&tree);
         drop(tree);
+        let hooked = hooks::added_to(&prepared, syntax.clone(), &loops).map_err(|e| e.to_string())?;
         let mut environment = Environment::new();
         environment.set_syntax(syntax);
         environment.set_debug(false);
@@ -76,6 +91,10 @@ impl Template {
         environment
             .add_template_owned(NAME, prepared)
             .map_err(|e| e.to_string())?;
+        if !loops.is_empty() {
+            // The hooks nest one level deeper. A template at the parser's limit does without them.
+            let _ = environment.add_template_owned(HOOKED_NAME, hooked);
+        }
         let variables = environment
             .get_template(NAME)
             .map_err(|e| e.to_string())?
@@ -89,6 +108,7 @@ impl Template {
             knows_developer: source.contains("\"developer\"") || source.contains("'developer'"),
             variables,
             source: source.into(),
+            number: COMPILED.fetch_add(1, Ordering::Relaxed),
         })
     }
 
@@ -114,6 +134,19 @@ impl Template {
         let context = mapping(variables.iter().cloned());
         let template = self.environment.get_template(NAME).map_err(|e| client_error(&e))?;
         template.render(context).map_err(|e| client_error(&e))
+    }
+
+    /// Like [`Self::render`]. With `marks`, skips the passes of loops that their items remember, and marks the text.
+    pub fn render_marked(&self, variables: &[(&str, Value)], marks: Option<&mut Marks>) -> Result<String, ChatError> {
+        let (Some(marks), Ok(template)) = (marks, self.environment.get_template(HOOKED_NAME)) else {
+            return self.render(variables);
+        };
+        let recorder = Recorder::new(marks.scope.then(&self.number.to_le_bytes()));
+        let own = (RECORDER, Value::from_dyn_object(Arc::clone(&recorder)));
+        let rendered = template.render_captured_to(mapping(variables.iter().cloned().chain([own])), &*recorder);
+        rendered
+            .and_then(|_| recorder.finish(marks))
+            .map_err(|e| client_error(&e))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Makes the outline of a parsed body of a chat completion.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::{Builder, Head, Message, Outline, System, is_system};
 use crate::hash::{hash, hash_ends, identity, join};
@@ -23,7 +23,7 @@ const ARGUMENT_BYTES_MAX: usize = 256;
 const STRING_BYTES_MAX: usize = 256 * 1024;
 
 /// The hashes and the length of a JSON value.
-#[derive(Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Digest {
     exact: u64,
     /// Equal for any order of keys and of items.
@@ -31,37 +31,87 @@ struct Digest {
     bytes: usize,
 }
 
+/// The hashes of a message of a chat completion. They hold for each chat that has the message.
+#[derive(Clone, Copy, Debug)]
+pub struct MessageHashes(Message);
+
+/// The hashes of a tool of a chat completion.
+#[derive(Clone, Copy, Debug)]
+pub struct ToolHashes(Digest);
+
+impl MessageHashes {
+    /// Hashes a message. Members of a wrong type count as missing.
+    #[must_use]
+    pub fn of(value: &Value) -> Self {
+        Self(message(value))
+    }
+}
+
+impl ToolHashes {
+    /// Hashes a tool.
+    #[must_use]
+    pub fn of(value: &Value) -> Self {
+        Self(digest(value))
+    }
+}
+
 impl Outline {
     /// The outline of a chat completion's body. Members of a wrong type count as missing.
     #[must_use]
     pub fn of_chat(chat: &Value) -> Self {
-        let mut tools = Digest::default();
+        let list = |name: &str| chat[name].as_array().into_iter().flatten();
+        let messages = list("messages").map(|message| (message, MessageHashes::of(message)));
+        Self::of_parts(
+            messages,
+            list("tools").map(ToolHashes::of),
+            chat.as_object().unwrap_or(&Map::new()),
+        )
+    }
+
+    /// The outline of a chat whose messages and tools have their hashes already. `options` has the body's other members.
+    #[must_use]
+    pub fn of_parts<'a>(
+        messages: impl Iterator<Item = (&'a Value, MessageHashes)>,
+        tools: impl Iterator<Item = ToolHashes>,
+        options: &Map<String, Value>,
+    ) -> Self {
+        let mut all_tools = Digest::default();
+        for ToolHashes(tool) in tools {
+            all_tools.add(0, 0, tool);
+        }
         let mut settings = 0_u64;
-        let mut messages: &[Value] = &[];
-        for (key, value) in members(chat) {
-            match (key, value) {
-                ("messages", Value::Array(list)) => messages = list,
-                ("tools", Value::Array(_)) => tools = digest(value),
-                _ if SETTINGS.contains(&key) => {
-                    settings = settings.wrapping_add(join(hash(key.as_bytes()), digest(value).unordered));
-                }
-                _ => {}
+        for (key, value) in options {
+            if !value.is_null() && SETTINGS.contains(&key.as_str()) {
+                settings = settings.wrapping_add(join(hash(key.as_bytes()), digest(value).unordered));
             }
         }
-        let is_leading = |message: &&Value| message["role"].as_str().is_some_and(|role| is_system(role.as_bytes()));
-        let (leading, messages) = messages.split_at(messages.iter().take_while(is_leading).count());
-        let texts = leading.iter().flat_map(|message| parts(&message["content"]));
+
+        let mut messages = messages.peekable();
+        let is_leading = |message: &Value| message["role"].as_str().is_some_and(|role| is_system(role.as_bytes()));
+        let leading = std::iter::from_fn(|| messages.next_if(|(message, _)| is_leading(message)));
+        let texts = leading.flat_map(|(message, _)| parts(&message["content"]));
         let head = Head {
             settings: settings as u32,
-            tools: tools.exact as u32,
-            tool_set: tools.unordered as u32,
+            tools: all_tools.exact as u32,
+            tool_set: all_tools.unordered as u32,
             system: System::of(texts.filter_map(text_of), usize::MAX),
         };
-        let mut builder = Builder::new(head, tools.bytes, 0);
-        for value in messages {
-            builder.push(&message(value));
+
+        let mut builder = Builder::new(head, all_tools.bytes, 0);
+        for (_, MessageHashes(message)) in messages {
+            builder.push(&message);
         }
         builder.finish()
+    }
+}
+
+impl Digest {
+    /// Adds an item of a list, or a member of an object with the hash and the length of its key.
+    fn add(&mut self, key: u64, key_bytes: usize, item: Self) {
+        self.exact = join(self.exact ^ key, item.exact);
+        self.unordered = self.unordered.wrapping_add(join(key, item.unordered));
+        // Quotes, separators and spaces.
+        self.bytes += key_bytes + item.bytes + 6;
     }
 }
 
@@ -134,19 +184,15 @@ fn digest(value: &Value) -> Digest {
         bytes,
     };
     let mut all = Digest::default();
-    let mut add = |key: u64, key_bytes: usize, item: Digest| {
-        all.exact = join(all.exact ^ key, item.exact);
-        all.unordered = all.unordered.wrapping_add(join(key, item.unordered));
-        // Quotes, separators and spaces.
-        all.bytes += key_bytes + item.bytes + 6;
-    };
     match value {
         Value::Null => return leaf(1, 4),
         Value::Bool(flag) => return leaf(2 + u64::from(*flag), 4),
         Value::Number(number) => return leaf(number.as_f64().unwrap_or_default().to_bits(), 4),
         Value::String(text) => return leaf(hash_ends(text.as_bytes(), STRING_BYTES_MAX / 2), text.len()),
-        Value::Array(items) => items.iter().for_each(|item| add(0, 0, digest(item))),
-        Value::Object(_) => members(value).for_each(|(key, item)| add(hash(key.as_bytes()), key.len(), digest(item))),
+        Value::Array(items) => items.iter().for_each(|item| all.add(0, 0, digest(item))),
+        Value::Object(_) => {
+            members(value).for_each(|(key, item)| all.add(hash(key.as_bytes()), key.len(), digest(item)))
+        }
     }
     all
 }

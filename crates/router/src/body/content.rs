@@ -7,10 +7,13 @@ use cairn_routing::{Media, MediaItem, Modality};
 use serde_json::{Map, Value};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::vllm::messages::BILLING_HEADER;
+use super::scan::ScannedBody;
 
 /// Mean length of a token in English text and code, in bytes; used for estimates.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;
+/// Start of a text that an Anthropic client adds to system prompts. The text changes with every request, and engines
+/// remove it.
+pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 /// Longest stream: a million tokens.
 const STREAM_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of hashes: the longest stream in blocks of 16 tokens.
@@ -93,6 +96,11 @@ pub(crate) struct Content {
 }
 
 impl Content {
+    /// The members of a body that [`Self::of`] reads.
+    pub(crate) fn members(body: &ScannedBody) -> Map<String, Value> {
+        body.object(&[&SETTINGS[..], &CONVERSATION, &PROCESSOR_OPTIONS, &OTHER_LENGTH].concat())
+    }
+
     /// The content of a body of any endpoint. Engines get different names for the media of different tenants, also if
     /// these tenants share a cache.
     pub(crate) fn of(body: &Map<String, Value>, tenant: Option<&str>, block_tokens: u32) -> Self {

@@ -2,11 +2,11 @@
 
 use cairn_tokens::Truncate;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use super::scan::{Member, ScannedBody};
+use super::lax;
+use super::scan::{Member, ScannedBody, tree};
 use super::turns::Turns;
-use super::{lax, vllm};
 use crate::api::{Conversation, Endpoint, Prompt, Sampling};
 
 /// The prompts of a text completion.
@@ -18,32 +18,13 @@ pub(crate) enum PromptInput {
     Tokens(Vec<Vec<u32>>),
 }
 
-/// The part of a chat request that determines its prompt.
+/// The form of a request's chat.
 #[derive(Clone, Debug)]
 pub(crate) enum Chat {
     /// Messages with roles and texts only, and no option that changes the prompt.
     Plain(Turns),
-    /// An object with all fields that determine the prompt.
-    Full(Value),
-    /// The prompt doesn't follow from the body. Contains the conversation as JSON text.
-    Unknown(String),
-}
-
-impl Chat {
-    /// The chat for engines that read [`Fields::thinking`].
-    pub(crate) fn with_thinking(self, thinking: &[u8]) -> Self {
-        let mut chat = match self {
-            Self::Plain(turns) => {
-                let messages = turns.messages();
-                let messages = messages.iter().map(|m| json!({"role": m.role, "content": m.content}));
-                json!({"messages": Value::from_iter(messages)})
-            }
-            Self::Full(chat) => chat,
-            Self::Unknown(_) => return self,
-        };
-        chat["thinking"] = cairn_tokens::parse_json(thinking).unwrap_or_default();
-        Self::Full(chat)
-    }
+    /// Any other chat. It is read once its pool is known, because the pool's engines decide what it becomes.
+    Full,
 }
 
 /// The fields that routing needs.
@@ -73,8 +54,6 @@ pub(crate) struct Fields<'a> {
     pub truncate: Option<Truncate>,
     /// The chat; `None` for other endpoints.
     pub chat: Option<Chat>,
-    /// A chat completion's `thinking` as JSON text. Few engines read it, so it isn't part of `chat`.
-    pub thinking: Option<&'a [u8]>,
     /// The prompts of a text completion as JSON text; `None` if the body has embeddings instead.
     pub prompt: Option<&'a str>,
     /// Whether the engine generates several sequences per prompt.
@@ -186,14 +165,6 @@ pub(super) const CHAT_OPTIONS: [&str; 12] = [
     "truncation_side",
 ];
 
-/// All members of a body, with the numbers that engines read.
-pub(crate) fn parse_object(body: &[u8]) -> Option<Map<String, Value>> {
-    match cairn_tokens::parse_json(body) {
-        Ok(Value::Object(object)) => Some(object),
-        Ok(_) | Err(_) => None,
-    }
-}
-
 /// The accepted types of `prompt`.
 const PROMPT_TYPES: &str = "a string, a list of strings, a list of token ids or a list of such lists";
 
@@ -242,7 +213,6 @@ impl<'a> Getter<'a, '_> {
         match form {
             Prompt::Chat => {
                 fields.chat = Some(self.chat(body)?);
-                fields.thinking = self.raw("thinking");
                 fields.chat_ids = self.ids("input_ids");
             }
             Prompt::Converted(format @ Conversation::Messages) => fields.chat = Some(self.converted(format)?),
@@ -269,23 +239,16 @@ impl<'a> Getter<'a, '_> {
         {
             return Ok(Chat::Plain(turns));
         }
-        let mut keys = vec!["messages"];
-        keys.extend(CHAT_OPTIONS);
-        Ok(Chat::Full(self.object(&keys)))
+        Ok(Chat::Full)
     }
 
     /// A chat in the format of another endpoint.
     fn converted(&self, conversation: Conversation) -> Result<Chat, FieldsError> {
         let param = conversation.member();
-        let raw = self
-            .raw(param)
-            .filter(|raw| raw.starts_with(b"[") || raw.starts_with(b"\""));
-        let raw = raw.ok_or_else(|| self.wrong(param, "a text or a list"))?;
-        let chat = parse_object(self.body).and_then(|body| vllm::chat_of(conversation, &body));
-        Ok(match chat {
-            Some(chat) => Chat::Full(chat),
-            None => Chat::Unknown(String::from_utf8_lossy(raw).into_owned()),
-        })
+        match self.raw(param) {
+            Some([b'[' | b'"', ..]) => Ok(Chat::Full),
+            Some(_) | None => Err(self.wrong(param, "a text or a list")),
+        }
     }
 
     /// The JSON text of the prompts. `None` if one of the `alternatives` is set instead.
@@ -373,9 +336,7 @@ impl<'a> Getter<'a, '_> {
     fn object(&self, keys: &[&str]) -> Value {
         let mut object = Map::new();
         for &key in keys {
-            if let Some(raw) = self.raw(key)
-                && let Ok(value) = cairn_tokens::parse_json(raw)
-            {
+            if let Some(value) = self.raw(key).and_then(tree) {
                 object.insert(key.to_string(), value);
             }
         }

@@ -12,8 +12,13 @@
 //! | half of a surrogate pair | U+FFFD |
 //! | a list or an object below [`STRICT_DEPTH_MAX`] levels | `0` |
 
+mod strings;
+
 use std::borrow::Cow;
 use std::ops::Range;
+
+pub(super) use strings::inner_values_max;
+use strings::usual_run;
 
 /// Deepest accepted nesting. Python 3.11 reads 1,000 levels, 3.13 reads 10,000, and 3.14 about 52,000 with a stack of 8 MiB.
 const DEPTH_MAX: usize = 65_536;
@@ -22,6 +27,11 @@ const STRICT_DEPTH_MAX: usize = 127;
 /// Maximum number of top-level members of a body, so that the positions take at most 10 MiB. OpenAI's and vLLM's
 /// schemas together have fewer than 120.
 pub(super) const MEMBERS_MAX: usize = 131_072;
+/// Maximum number of values in a body, without the numbers of [long lists](is_long_number_list). A value in a tree takes up to
+/// 500 bytes, so this many take 128 MiB. Each value of a chat is several tokens, so a chat of a million tokens has fewer.
+pub(super) const VALUES_MAX: usize = 262_144;
+/// A list of numbers up to this length in bytes counts like any other value.
+const SHORT_LIST_BYTES: usize = 64 * 1024;
 /// A number with fewer bytes than this and no exponent is in the range of floats.
 const LONG_NUMBER_BYTES: usize = 300;
 
@@ -62,6 +72,31 @@ pub(crate) enum JsonError {
         /// Offset of the first member above the limit.
         at: usize,
     },
+    /// More than [`VALUES_MAX`] values.
+    #[error(
+        "the body has more than {VALUES_MAX} JSON values by byte {at}, token ids aside; send fewer, or split the request"
+    )]
+    TooManyValues {
+        /// Offset at which the cursor has counted too many.
+        at: usize,
+    },
+}
+
+/// Whether a top-level member is a long list of token ids or embeddings, or a list of such lists. Its numbers don't count for
+/// [`VALUES_MAX`], so nothing may build a tree of it.
+pub(super) fn is_long_number_list(value: &[u8]) -> bool {
+    value.len() > SHORT_LIST_BYTES && value.starts_with(b"[") && memchr::memchr2(b'"', b'{', value).is_none()
+}
+
+/// The numbers of values that a cursor has skipped.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counts {
+    /// The values that count for [`VALUES_MAX`].
+    pub values: usize,
+    /// The numbers since the last top-level member. They count once that member is known to be no list of token ids.
+    numbers: usize,
+    /// At least the number of values in the arguments of tool calls. These are JSON in strings, which engines parse.
+    pub in_arguments: usize,
 }
 
 /// The position of a string in a validated text.
@@ -102,12 +137,14 @@ struct Stack {
     closers: Vec<u8>,
     /// Start of the outermost list or object that is too deep for the strict copy.
     too_deep: usize,
+    /// The number of lists around the value, within its top-level member.
+    outer: usize,
 }
 
 impl Stack {
     /// The nesting depth of the innermost open value. The body's own object has depth 1.
     fn depth(&self) -> usize {
-        self.closers.len() + 1
+        self.closers.len() + self.outer + 1
     }
 }
 
@@ -117,16 +154,15 @@ pub(super) struct Cursor<'a> {
     pub at: usize,
     /// The text with stand-ins; `None` as long as none is needed.
     pub strict: Option<Vec<u8>>,
+    pub counts: Counts,
+    /// Whether the last key may be `arguments`.
+    in_arguments: bool,
 }
 
 impl<'a> Cursor<'a> {
     /// A cursor at the start of a text. Checks that the text is UTF-8, in which Python also allows surrogates.
     pub fn new(text: &'a [u8]) -> Result<Self, JsonError> {
-        let mut cursor = Self {
-            text,
-            at: 0,
-            strict: None,
-        };
+        let mut cursor = Self::in_valid(text);
         // Most bodies are ASCII, which is cheaper to check.
         let mut at = if text.is_ascii() { text.len() } else { 0 };
         while let Err(error) = std::str::from_utf8(&text[at..]) {
@@ -138,6 +174,35 @@ impl<'a> Cursor<'a> {
             at += 3;
         }
         Ok(cursor)
+    }
+
+    /// A cursor at the start of a text whose encoding was checked before.
+    pub fn in_valid(text: &'a [u8]) -> Self {
+        Self {
+            text,
+            at: 0,
+            strict: None,
+            counts: Counts::default(),
+            in_arguments: false,
+        }
+    }
+
+    /// Counts values, and fails above [`VALUES_MAX`].
+    pub fn count(&mut self, values: usize) -> Result<(), JsonError> {
+        self.counts.values += values;
+        if self.counts.values > VALUES_MAX {
+            return Err(JsonError::TooManyValues { at: self.at });
+        }
+        Ok(())
+    }
+
+    /// Counts the numbers of the top-level member that was just skipped, and whose value begins at `start`.
+    pub fn count_numbers(&mut self, start: usize) -> Result<(), JsonError> {
+        let numbers = std::mem::take(&mut self.counts.numbers);
+        if numbers == 0 || is_long_number_list(&self.text[start..self.at]) {
+            return Ok(());
+        }
+        self.count(numbers)
     }
 
     /// The value of a string that was skipped.
@@ -186,27 +251,69 @@ impl<'a> Cursor<'a> {
 
     /// Skips one value of any type. Uses no recursion, so that nesting can't exhaust the call stack.
     pub fn value(&mut self) -> Result<(), JsonError> {
-        let mut stack = Stack::default();
+        self.value_within(&mut Stack::default())
+    }
+
+    /// Skips a top-level member's list, and returns where each item ends. `take` may skip an item itself, and says whether it has.
+    pub fn items(
+        &mut self,
+        mut take: impl FnMut(&mut Self) -> Result<bool, JsonError>,
+    ) -> Result<Vec<usize>, JsonError> {
+        self.expect_byte(b'[', "a list `[`")?;
+        self.count(1)?;
+        if self.take_close(b']') {
+            return Ok(Vec::new());
+        }
+
+        let mut ends = Vec::with_capacity(8);
+        let mut stack = Stack {
+            outer: 1,
+            ..Stack::default()
+        };
+        loop {
+            if !take(self)? {
+                self.value_within(&mut stack)?;
+            }
+            ends.push(self.at);
+            let numbers = std::mem::take(&mut self.counts.numbers);
+            self.count(numbers)?;
+            if self.take_close(b']') {
+                return Ok(ends);
+            }
+            self.expect_byte(b',', "`,` or `]`")?;
+        }
+    }
+
+    fn value_within(&mut self, stack: &mut Stack) -> Result<(), JsonError> {
         loop {
             self.skip_space();
-            match self.peek().ok_or(JsonError::Truncated { at: self.text.len() })? {
+            let first = self.peek().ok_or(JsonError::Truncated { at: self.text.len() })?;
+            if matches!(first, b'-' | b'0'..=b'9') {
+                self.counts.numbers += 1;
+            } else {
+                self.count(1)?;
+            }
+            match first {
                 b'{' => {
-                    self.open(&mut stack, b'}')?;
+                    self.open(stack, b'}')?;
                     if !self.take_close(b'}') {
                         self.key()?;
                         continue;
                     }
-                    self.close(&mut stack);
+                    self.close(stack);
                 }
                 b'[' => {
-                    self.open(&mut stack, b']')?;
+                    self.open(stack, b']')?;
                     if !self.take_close(b']') {
                         continue;
                     }
-                    self.close(&mut stack);
+                    self.close(stack);
                 }
                 b'"' => {
-                    self.string()?;
+                    let string = self.string()?;
+                    if self.in_arguments {
+                        self.counts.in_arguments += inner_values_max(&self.text[string.inside]);
+                    }
                 }
                 b't' => self.literal(b"true")?,
                 b'f' => self.literal(b"false")?,
@@ -222,7 +329,7 @@ impl<'a> Cursor<'a> {
                     });
                 }
             }
-            if self.after_value(&mut stack)? {
+            if self.after_value(stack)? {
                 return Ok(());
             }
         }
@@ -283,7 +390,8 @@ impl<'a> Cursor<'a> {
 
     fn key(&mut self) -> Result<(), JsonError> {
         self.skip_space();
-        self.string()?;
+        let key = self.string()?;
+        self.in_arguments = key.escaped || key.is(self.text, b"arguments");
         self.skip_space();
         self.expect_byte(b':', "`:` after a key")
     }
@@ -362,7 +470,12 @@ impl<'a> Cursor<'a> {
         let start = self.at;
         let mut escaped = false;
         loop {
-            self.at += plain_prefix(&self.text[self.at..]);
+            // In a text of another script, one `\u` follows the other.
+            if !self.text[self.at..].starts_with(b"\\u") {
+                let run = usual_run(&self.text[self.at..]);
+                self.at += run.bytes;
+                escaped |= run.has_escapes;
+            }
             match self.next_byte()? {
                 b'"' => {
                     let inside = start..self.at - 1;
@@ -428,37 +541,5 @@ impl<'a> Cursor<'a> {
             value = value * 16 + digit;
         }
         Ok(value)
-    }
-}
-
-/// Number of leading bytes that are neither a quote, a backslash nor a control character.
-fn plain_prefix(text: &[u8]) -> usize {
-    let end = memchr::memchr2(b'"', b'\\', text).unwrap_or(text.len());
-    let control = |b: &u8| *b < 0x20;
-    // A fold without branches compiles to vector instructions, and nearly every text has no control character.
-    match text[..end].iter().fold(false, |found, b| found | control(b)) {
-        true => text[..end].iter().position(control).unwrap_or(end),
-        false => end,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn plain_prefix_stops_at_the_first_special_byte() {
-        for len in 0..140 {
-            for (i, special) in [b'"', b'\\', 0x1f, 0].into_iter().enumerate() {
-                for plain in [0xe2 + i as u8, 0x20, b'!', b'#', b'[', b']', 0x7f] {
-                    let mut text = vec![plain; len];
-                    assert_eq!(plain_prefix(&text), len);
-                    text.push(special);
-                    assert_eq!(plain_prefix(&text), len);
-                    text.extend([b'"', b'a', b'"'].into_iter().chain([0; 40]));
-                    assert_eq!(plain_prefix(&text), len);
-                }
-            }
-        }
     }
 }

@@ -10,7 +10,7 @@ pub(crate) fn flag(raw: &[u8]) -> Option<bool> {
         b"false" => return Some(false),
         _ => {}
     }
-    match serde_json::from_slice(raw).ok()? {
+    match scalar(raw)? {
         Value::Bool(value) => Some(value),
         Value::Number(number) => match number.as_f64()? {
             0.0 => Some(false),
@@ -28,7 +28,7 @@ pub(crate) fn flag(raw: &[u8]) -> Option<bool> {
 
 /// An integer as JSON text; `None` if an engine wouldn't accept the value. Values beyond 64 bits saturate.
 pub(crate) fn integer(raw: &[u8]) -> Option<i64> {
-    match serde_json::from_slice(raw).ok()? {
+    match scalar(raw)? {
         Value::Bool(value) => Some(i64::from(value)),
         Value::Number(number) => number.as_i64().or_else(|| whole(number.as_f64()?)),
         Value::String(text) => {
@@ -46,6 +46,14 @@ pub(crate) fn integer(raw: &[u8]) -> Option<i64> {
             whole(digits.replace('_', "").parse().ok()?)
         }
         Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// A list or an object isn't parsed, because its tree may be large.
+fn scalar(raw: &[u8]) -> Option<Value> {
+    match raw.first()? {
+        b'[' | b'{' => None,
+        _ => serde_json::from_slice(raw).ok(),
     }
 }
 

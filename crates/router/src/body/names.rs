@@ -122,11 +122,7 @@ impl Renames {
     pub(crate) fn find(body: &ScannedBody, scope: &NameScope) -> Result<Option<Self>, RenameError> {
         let mut search = NameSearch {
             // Keys are decoded from the strict copy, but only the client's text has the values' full lengths.
-            cursor: Cursor {
-                text: body.bytes(),
-                at: 0,
-                strict: None,
-            },
+            cursor: Cursor::in_valid(body.bytes()),
             strict: body.strict(),
             values: Vec::new(),
         };

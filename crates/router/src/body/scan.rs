@@ -1,4 +1,5 @@
-//! Scans a request body in one pass: validates the whole body and records the positions of the top-level members.
+//! Scans a request body in one pass: validates the whole body and records the positions of the top-level members,
+//! and of the messages and tools in them.
 //!
 //! Bodies are forwarded unchanged, so the router needs the positions of members and no tree. The scanner rejects what
 //! Python's parser would reject later (malformed JSON, control characters in strings) and names the byte.
@@ -8,10 +9,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde_json::{Map, Value};
 
 use super::encoding::to_utf8;
-use super::json::{Cursor, JsonError, MEMBERS_MAX};
+use super::json::{Counts, Cursor, JsonError, MEMBERS_MAX, VALUES_MAX, is_long_number_list};
 use super::turns::{Turn, Turns};
+
+/// The members whose lists a client sends again in each turn of a conversation.
+const LISTS: [&str; 4] = ["messages", "input", "tools", "system"];
+/// Most memory for a value while a prompt is read: its place in a tree of JSON, and in one for the chat template.
+const VALUE_BYTES: usize = 512;
+/// Most memory for a byte of a body meanwhile: in both trees, in the rendered text as that grows, and as token ids.
+const BYTES_PER_BYTE: usize = 8;
 
 /// One `"key": value` of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,13 +38,13 @@ pub(crate) fn members(text: &[u8]) -> Result<Vec<Member<'_>>, JsonError> {
     object(&mut Cursor::new(text)?).map(|(found, _)| found)
 }
 
-/// Like [`members`], and also returns the turns of the last `messages` if that is a plain conversation.
-fn object<'a>(scan: &mut Cursor<'a>) -> Result<(Vec<Member<'a>>, Option<MessagesMember>), JsonError> {
+/// Like [`members`], and also returns what the lists contain.
+fn object<'a>(scan: &mut Cursor<'a>) -> Result<(Vec<Member<'a>>, Lists), JsonError> {
     let text = scan.text;
     scan.skip_space();
     scan.expect_byte(b'{', "an object `{`")?;
     let mut found = Vec::with_capacity(16);
-    let mut turns = None;
+    let mut lists = Lists::default();
     scan.skip_space();
     if scan.peek() == Some(b'}') {
         scan.at += 1;
@@ -51,17 +60,14 @@ fn object<'a>(scan: &mut Cursor<'a>) -> Result<(Vec<Member<'a>>, Option<Messages
             scan.expect_byte(b':', "`:` after a key")?;
             scan.skip_space();
             let value = scan.at;
-            if key.is(text, b"messages") {
-                let member = found.len();
-                turns = scan.turns_or_value()?.map(|turns| MessagesMember {
-                    member,
-                    turns: Arc::new(turns),
-                });
-            } else {
-                scan.value()?;
+            let key = scan.decode(&key)?;
+            match LISTS.iter().position(|name| *name == key) {
+                Some(list) => lists.read(scan, list, found.len())?,
+                None => scan.value()?,
             }
+            scan.count_numbers(value)?;
             found.push(Member {
-                key: scan.decode(&key)?,
+                key,
                 whole: start..scan.at,
                 value: value..scan.at,
             });
@@ -85,7 +91,37 @@ fn object<'a>(scan: &mut Cursor<'a>) -> Result<(Vec<Member<'a>>, Option<Messages
             expected: "the end of the body",
         });
     }
-    Ok((found, turns))
+    Ok((found, lists))
+}
+
+/// What the last member with each name of [`LISTS`] contains.
+#[derive(Default)]
+struct Lists {
+    /// Where each item ends. `None` unless the list is empty or begins with an object.
+    ends: [Option<Vec<usize>>; LISTS.len()],
+    /// `None` unless `messages` is a plain conversation.
+    messages: Option<MessagesMember>,
+}
+
+impl Lists {
+    /// Skips the value of a member. `list` is its position in [`LISTS`], and `member` that in the body.
+    fn read(&mut self, scan: &mut Cursor<'_>, list: usize, member: usize) -> Result<(), JsonError> {
+        let inside = scan.text[scan.at..].strip_prefix(b"[").unwrap_or_default();
+        self.ends[list] = if !matches!(inside.trim_ascii_start(), [b'{' | b']', ..]) {
+            scan.value()?;
+            None
+        } else if LISTS[list] == "messages" {
+            let (ends, turns) = scan.messages()?;
+            self.messages = turns.map(|turns| MessagesMember {
+                member,
+                turns: Arc::new(turns),
+            });
+            Some(ends)
+        } else {
+            Some(scan.items(|_| Ok(false))?)
+        };
+        Ok(())
+    }
 }
 
 /// A plain conversation and the position of its member among all members.
@@ -100,7 +136,8 @@ pub(crate) struct ScannedBody {
     /// The body with stand-ins; `None` if none are needed.
     strict: Option<Bytes>,
     spans: Vec<Span>,
-    messages: Option<MessagesMember>,
+    lists: Box<Lists>,
+    counts: Counts,
 }
 
 struct Span {
@@ -116,7 +153,8 @@ impl ScannedBody {
     pub(crate) fn new(bytes: Bytes) -> Result<Self, JsonError> {
         let bytes = to_utf8(bytes)?;
         let mut scan = Cursor::new(&bytes)?;
-        let (found, messages) = object(&mut scan)?;
+        let (found, lists) = object(&mut scan)?;
+        let counts = scan.counts;
         let strict = scan.strict.map(Bytes::from);
         let spans = found
             .into_iter()
@@ -138,7 +176,8 @@ impl ScannedBody {
             bytes,
             strict,
             spans,
-            messages,
+            lists: Box::new(lists),
+            counts,
         })
     }
 
@@ -148,7 +187,8 @@ impl ScannedBody {
             bytes,
             strict: None,
             spans: Vec::new(),
-            messages: None,
+            lists: Box::default(),
+            counts: Counts::default(),
         }
     }
 
@@ -175,16 +215,60 @@ impl ScannedBody {
 
     /// The conversation in the member at position `member`, if the messages consist of roles and texts only.
     pub(crate) fn turns(&self, member: usize) -> Option<Turns> {
-        let messages = self.messages.as_ref().filter(|messages| messages.member == member)?;
+        let messages = self
+            .lists
+            .messages
+            .as_ref()
+            .filter(|messages| messages.member == member)?;
         Some(Turns::new(self.strict().clone(), Arc::clone(&messages.turns)))
     }
 
-    /// The last top-level member with this key; null if there is none.
-    pub(crate) fn value(&self, key: &str) -> serde_json::Value {
-        let member = self.members().into_iter().rfind(|member| member.key == key);
-        member
-            .and_then(|member| serde_json::from_slice(&self.strict()[member.value]).ok())
-            .unwrap_or_default()
+    /// Most memory in bytes that reading the prompt takes, in addition to the body.
+    pub(crate) fn reading_bytes(&self) -> usize {
+        let values = (self.counts.values + self.counts.in_arguments).min(VALUES_MAX);
+        values * VALUE_BYTES + self.bytes.len() * BYTES_PER_BYTE
+    }
+
+    /// Whether the arguments of tool calls may have too many values for a tree.
+    pub(crate) fn has_too_many_arguments(&self) -> bool {
+        self.counts.values + self.counts.in_arguments > VALUES_MAX
+    }
+
+    /// The JSON text of the last top-level member with this key; `None` if that is missing or null.
+    pub(crate) fn raw(&self, key: &str) -> Option<&[u8]> {
+        let value = &self.strict()[self.span(key)?.value.clone()];
+        (value != b"null").then_some(value)
+    }
+
+    /// The JSON text of each item in a member that [`LISTS`] names. `None` unless the member is an empty list, or a list that
+    /// begins with an object.
+    pub(crate) fn items(&self, key: &str) -> Option<impl ExactSizeIterator<Item = &[u8]> + use<'_>> {
+        let ends = self.lists.ends[LISTS.iter().position(|name| *name == key)?].as_ref()?;
+        let mut start = self.span(key)?.value.start;
+        Some(ends.iter().map(move |end| {
+            // The opening bracket or a comma precedes the item.
+            let item = self.strict()[start..*end].trim_ascii_start();
+            start = *end;
+            item[1..].trim_ascii_start()
+        }))
+    }
+
+    /// The last top-level member with this key. Null if there is none, and for a long list of numbers.
+    pub(crate) fn value(&self, key: &str) -> Value {
+        self.raw(key).and_then(tree).unwrap_or_default()
+    }
+
+    /// The members with these keys that are set, as [`Self::value`] gives them.
+    pub(crate) fn object(&self, keys: &[&str]) -> Map<String, Value> {
+        let member = |key: &&str| Some(((*key).to_owned(), tree(self.raw(key)?)?));
+        keys.iter().filter_map(member).collect()
+    }
+
+    fn span(&self, key: &str) -> Option<&Span> {
+        self.spans.iter().rfind(|span| match &span.decoded {
+            Some(decoded) => decoded == key,
+            None => self.bytes[span.key.clone()] == *key.as_bytes(),
+        })
     }
 
     /// The top-level members in order.
@@ -202,6 +286,14 @@ impl ScannedBody {
             })
             .collect()
     }
+}
+
+/// The value of a member or an item, with the numbers that engines read. `None` for a long list of numbers.
+pub(crate) fn tree(raw: &[u8]) -> Option<Value> {
+    if is_long_number_list(raw) {
+        return None;
+    }
+    cairn_tokens::parse_json(raw).ok()
 }
 
 #[cfg(test)]
@@ -237,7 +329,8 @@ mod tests {
             | JsonError::Truncated { at }
             | JsonError::Encoding { at, .. }
             | JsonError::TooDeep { at }
-            | JsonError::TooManyMembers { at } => at,
+            | JsonError::TooManyMembers { at }
+            | JsonError::TooManyValues { at } => at,
         };
         assert_eq!(at(b"[1]"), 0);
         assert_eq!(at(br#"{"a":1,}"#), 7);
@@ -278,6 +371,50 @@ mod tests {
             assert_eq!(body.has_stand_ins(), value != strict.as_bytes());
             serde_json::from_slice::<serde_json::Value>(body.strict()).unwrap();
         }
+    }
+
+    #[test]
+    fn items_are_those_of_the_last_list() {
+        let text = r#"{"tools":[{}],"to\u006fls":[ {"a":[1,{}]} , 7,"]" ],"messages":[],"input":[1],"system":"a"}"#;
+        let body = ScannedBody::new(text.into()).unwrap();
+        let items = |key| {
+            body.items(key)
+                .map(|items| Vec::from_iter(items.map(String::from_utf8_lossy)))
+        };
+        assert_eq!(items("tools").unwrap(), [r#"{"a":[1,{}]}"#, "7", r#""]""#]);
+        assert_eq!(items("messages"), Some(Vec::new()));
+        assert_eq!([items("input"), items("system")], [None, None]);
+    }
+
+    #[test]
+    fn item_that_is_too_deep_gets_a_stand_in() {
+        for (levels, is_cut) in [(124, false), (125, true)] {
+            let text = format!(r#"{{"tools":[{{"a":{}{}}}]}}"#, "[".repeat(levels), "]".repeat(levels));
+            let body = ScannedBody::new(text.into()).unwrap();
+            assert_eq!(body.has_stand_ins(), is_cut);
+            serde_json::from_slice::<Value>(body.strict()).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_long_lists_of_numbers_may_exceed_the_limit() {
+        let scan = |start: &str, item: &str, count: usize, end: &str| {
+            ScannedBody::new(format!("{{{start}[{}]{end}}}", vec![item; count].join(",")).into())
+        };
+        let turn = r#"{"role":"","content":""}"#;
+        for (start, item, most, end) in [
+            (r#""a":"#, "[]", VALUES_MAX - 1, ""),
+            (r#""a":{"b":"#, "0", VALUES_MAX - 2, "}"),
+            (r#""messages":"#, turn, (VALUES_MAX - 1) / 3, ""),
+        ] {
+            assert!(scan(start, item, most, end).is_ok(), "{item}");
+            let error = scan(start, item, most + 1, end).err();
+            assert!(matches!(error, Some(JsonError::TooManyValues { .. })), "{item}");
+        }
+        let ids = scan(r#""prompt":["#, "0", 2 * VALUES_MAX, "]").unwrap();
+        assert!(ids.raw("prompt").is_some() && ids.value("prompt").is_null());
+        let arguments = scan(r#""tools":[{"arguments":""#, "0", VALUES_MAX, r#""}]"#).unwrap();
+        assert!(arguments.has_too_many_arguments() && !ids.has_too_many_arguments());
     }
 
     #[test]

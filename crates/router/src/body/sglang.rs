@@ -8,58 +8,47 @@ mod messages;
 mod release;
 mod responses;
 
-use cairn_tokens::{ChatRequest, sglang_rewrites_schema};
-use serde_json::{Map, Value};
+use cairn_tokens::ChatRequest;
 
+use super::chat::FullChat;
+use super::source::Source;
 use crate::api::Conversation;
 
 pub(crate) use converter::Converter;
 pub(crate) use release::Release;
 
 /// The chat of a body, if all `converters` make the same.
-pub(crate) fn chat_of(
-    conversation: Conversation,
-    body: &Map<String, Value>,
-    converters: &[Converter],
-) -> Option<Value> {
-    let convert = |converter: &Converter| match conversation {
-        Conversation::Messages => messages::chat_of(body, *converter),
-        Conversation::Responses => responses::chat_of(body, *converter),
-    };
-    let (first, others) = converters.split_first()?;
-    let mut chat = convert(first)?;
-    if !others.iter().all(|other| convert(other).as_ref() == Some(&chat)) {
-        return None;
+pub(crate) fn chat_of(conversation: Conversation, source: &Source<'_>, converters: &[Converter]) -> Option<FullChat> {
+    let mut common: Option<FullChat> = None;
+    let mut keeps_schemas = false;
+    for converter in converters {
+        let chat = match conversation {
+            Conversation::Messages => messages::chat_of(source, *converter)?,
+            Conversation::Responses => {
+                let (chat, has_kept_schema) = responses::chat_of(source, *converter)?;
+                keeps_schemas |= has_kept_schema;
+                chat
+            }
+        };
+        match &common {
+            Some(first) if !first.equals(&chat) => return None,
+            Some(_) => {}
+            None => common = Some(chat),
+        }
     }
 
-    let keeps_schemas = match conversation {
-        Conversation::Messages => false,
-        Conversation::Responses => true,
-    };
+    let mut chat = common?;
     // Only chats that need the mark get it, because no engine can tokenize these.
-    if keeps_schemas
-        && converters
-            .iter()
-            .any(|converter| is_rewritten(&chat, converter.release))
-    {
-        chat[ChatRequest::KEEPS_SCHEMAS] = true.into();
+    if keeps_schemas {
+        chat.set(ChatRequest::KEEPS_SCHEMAS, true);
     }
     Some(chat)
-}
-
-/// Whether this release changes the schema of a tool that the model sees, as it does at other paths than `/v1/responses`.
-fn is_rewritten(chat: &Value, release: Release) -> bool {
-    let choice = &chat["tool_choice"];
-    let chosen = choice["function"]["name"].as_str();
-    let is_shown = |tool: &&Value| choice.is_null() || tool["function"]["name"].as_str() == chosen;
-    let mut tools = chat["tools"].as_array().into_iter().flatten().filter(is_shown);
-    tools.any(|tool| sglang_rewrites_schema(&tool["function"]["parameters"], release.chat_rules()))
 }
 
 #[cfg(test)]
 mod tests {
     use cairn_facts::ReasoningParser;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -70,9 +59,13 @@ mod tests {
         reads_reasoning: None,
     };
 
+    fn chat_of(conversation: Conversation, body: &Value, converters: &[Converter]) -> Value {
+        crate::body::chat::converted(body, |source| super::chat_of(conversation, source, converters))
+    }
+
     fn check(conversation: Conversation, body: Value, want: Value) {
-        let got = chat_of(conversation, body.as_object().unwrap(), &[OLD]);
-        assert_eq!(got.unwrap_or_default(), want, "{body}");
+        let got = chat_of(conversation, &body, &[OLD]);
+        assert_eq!(got, want, "{body}");
     }
 
     #[test]
@@ -173,7 +166,7 @@ mod tests {
             reads_reasoning: Some(false),
             ..OLD
         };
-        chat_of(conversation, body.as_object().unwrap(), &[converter]).unwrap_or_default()
+        chat_of(conversation, body, &[converter])
     }
 
     #[test]
@@ -241,8 +234,8 @@ mod tests {
 
     fn messages_at(converters: &[Converter], messages: &[Value]) -> Value {
         let body = json!({"messages": messages});
-        let chat = chat_of(Conversation::Messages, body.as_object().unwrap(), converters);
-        chat.unwrap_or_default()["messages"].take()
+        let mut chat = chat_of(Conversation::Messages, &body, converters);
+        chat.get_mut("messages").map(Value::take).unwrap_or_default()
     }
 
     #[test]
@@ -280,8 +273,8 @@ mod tests {
         let rendered = json!([user, answer, say("user", "Hello\n\n<system>a</system>")]);
         assert_eq!(messages_at(&[ATTACHES], &sent), rendered);
         let body = json!({"messages": [user], "tools": [{"name": "f", "input_schema": {}}]});
-        let chat = chat_of(Conversation::Messages, body.as_object().unwrap(), &[ATTACHES]);
-        assert!(chat.unwrap()["tools"][0]["function"]["description"].is_null());
+        let chat = chat_of(Conversation::Messages, &body, &[ATTACHES]);
+        assert!(chat["tools"][0]["function"]["description"].is_null());
     }
 
     #[test]
@@ -302,13 +295,13 @@ mod tests {
         let check = |conversation, body: &Value, keeps, want: Value| {
             let chat = chat_of(
                 conversation,
-                body.as_object().unwrap(),
+                body,
                 &[Converter {
                     keeps_later_system: keeps,
                     ..OLD
                 }],
             );
-            assert_eq!(chat.unwrap_or_default()["messages"], want, "{keeps:?}");
+            assert_eq!(chat["messages"], want, "{keeps:?}");
         };
         let messages = json!({"system": "Be brief.", "messages": [user, system(" Now in French. "), user]});
         let kept = json!([system("Be brief."), user, system(" Now in French. "), user]);

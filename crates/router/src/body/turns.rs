@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_misses::Outline;
 use cairn_tokens::PlainMessage;
 
 use super::json::{Cursor, JsonError, JsonString};
@@ -24,30 +25,25 @@ pub(crate) struct Turns {
 }
 
 impl Cursor<'_> {
-    /// Skips the value of `messages`. Returns the turns if the value is a list of plain messages.
-    pub(super) fn turns_or_value(&mut self) -> Result<Option<Vec<Turn>>, JsonError> {
-        let start = self.at;
-        let turns = self.turns();
-        if turns.is_none() {
-            // Validates any other value from the start.
-            self.at = start;
-            self.value()?;
-        }
-        Ok(turns)
-    }
-
-    fn turns(&mut self) -> Option<Vec<Turn>> {
-        self.expect_byte(b'[', "").ok()?;
-        let mut turns = Vec::with_capacity(8);
-        loop {
-            turns.push(self.turn()?);
-            self.skip_space();
-            match self.next_byte().ok()? {
-                b',' => {}
-                b']' => return Some(turns),
-                _ => return None,
+    /// Skips the list of `messages`. Returns where each message ends, and the turns if all messages are plain.
+    pub(super) fn messages(&mut self) -> Result<(Vec<usize>, Option<Vec<Turn>>), JsonError> {
+        let mut turns = Some(Vec::with_capacity(8));
+        let ends = self.items(|cursor| {
+            let Some(plain) = &mut turns else { return Ok(false) };
+            let start = cursor.at;
+            match cursor.turn() {
+                Some(turn) => {
+                    plain.push(turn);
+                    cursor.count(3)?;
+                }
+                None => {
+                    cursor.at = start;
+                    turns = None;
+                }
             }
-        }
+            Ok(turns.is_some())
+        })?;
+        Ok((ends, turns.filter(|turns| !turns.is_empty())))
     }
 
     fn turn(&mut self) -> Option<Turn> {
@@ -97,10 +93,10 @@ impl Turns {
             .collect()
     }
 
-    /// The role and the text of each message as they are in the body, with their escapes.
-    pub(super) fn raw(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    /// The hashes from which a router tells which part of a prompt has changed between turns.
+    pub(crate) fn outline(&self) -> Outline {
         let raw = |string: &JsonString| &self.body[string.inside.clone()];
-        self.turns.iter().map(move |turn| (raw(&turn.role), raw(&turn.content)))
+        Outline::of_plain(self.turns.iter().map(|turn| (raw(&turn.role), raw(&turn.content))))
     }
 
     /// Number of messages.
@@ -163,14 +159,13 @@ mod tests {
         ] {
             assert_eq!(turns(&format!("{{\"messages\":{messages}}}")), None, "{messages}");
         }
-        let twice = r#"{"messages":[{"role":"user","content":"a"}],"messages":[{"role":"user","content":"b"}]}"#;
-        assert_eq!(
-            turns(twice),
-            Some(vec![("user".into(), "b".into())]),
-            "the last duplicate counts"
-        );
-        let twice = r#"{"messages":[{"role":"user","content":"a"}],"mess\u0061ges":[{"role":"user","content":"b"}]}"#;
-        assert_eq!(turns(twice), None, "the last duplicate counts");
+        for key in ["messages", r"mess\u0061ges"] {
+            let twice = format!(
+                r#"{{"messages":[{{"role":"user","content":"a"}}],"{key}":[{{"role":"user","content":"b"}}]}}"#
+            );
+            let last = vec![("user".into(), "b".into())];
+            assert_eq!(turns(&twice), Some(last), "the last duplicate counts");
+        }
         let twice = r#"{"messages":[{"role":"user","content":"a"}],"messages":[]}"#;
         assert_eq!(turns(twice), None);
     }

@@ -3,23 +3,17 @@
 pub(super) mod messages;
 pub(super) mod responses;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::api::Conversation;
 
-/// The chat of a body; `None` if only an engine can render the body.
-pub(super) fn chat_of(conversation: Conversation, body: &Map<String, Value>) -> Option<Value> {
-    match conversation {
-        Conversation::Messages => messages::from_messages(body),
-        Conversation::Responses => responses::from_responses(body),
-    }
-}
+pub(crate) use messages::{chat_of as chat_of_messages, has_later_system, merge_system};
+pub(crate) use responses::chat_of as chat_of_responses;
 
-/// Whether routers can convert this item of a conversation.
+/// Whether routers can convert this item of a conversation. They leave any other item to the engines, of whichever family.
 pub(super) fn converts(conversation: Conversation, item: &Value) -> bool {
-    let pushed = match conversation {
-        Conversation::Messages => messages::push_message(&mut Vec::new(), item, &mut messages::References::default()),
-        Conversation::Responses => responses::push_item(&mut Vec::new(), item),
-    };
-    pushed.is_some()
+    match conversation {
+        Conversation::Messages => messages::messages_of(item, false).is_some(),
+        Conversation::Responses => responses::message_of(item).is_some(),
+    }
 }

@@ -12,7 +12,7 @@ const ALL: [ChatRules; 3] = [
 ];
 
 /// A set of rules.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct RuleSet(u8);
 
 impl RuleSet {

@@ -27,8 +27,8 @@ const ERROR_CODES: &str = "\
     key_unchecked method_not_allowed model_in_use model_missing model_not_allowed model_not_found name_not_allowed no_configuration no_endpoint \
     no_engine not_a_caller not_an_engine operators_only pass_through_failed pool_missing quarantined queue_full response_not_found \
     salt_ignored share_exceeded starting tls_required too_many_names too_many_recordings too_many_requests_in_flight \
-    too_many_workers trial_running unknown_class unknown_engine unknown_parameter unknown_path unknown_policy unknown_pool \
-    unknown_shape unsupported_value upload_stalled upstream_cut websocket_unsupported worker_not_found worker_of_agent";
+    too_many_values too_many_workers trial_running unknown_class unknown_engine unknown_parameter unknown_path unknown_policy \
+    unknown_pool unknown_shape unsupported_value upload_stalled upstream_cut websocket_unsupported worker_not_found worker_of_agent";
 
 /// Creates the series. The caches of the families stay empty, for the label sets that requests really have.
 pub(crate) fn create(metrics: &Metrics) {

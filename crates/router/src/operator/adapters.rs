@@ -12,7 +12,7 @@ use http::{Response, StatusCode, Uri, header};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::body::{ScannedBody, parse_object};
+use crate::body::{ScannedBody, tree};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::adapter_versions::{Kept, Version};
@@ -72,7 +72,9 @@ async fn serve_operator(
     };
     let body = ScannedBody::new(held.bytes.clone()).map_err(|_| invalid())?;
     // Through a map, so that the last of several duplicates counts.
-    let members = parse_object(body.strict()).ok_or_else(invalid)?;
+    let members = body.members().into_iter();
+    let members = members.filter_map(|member| Some((member.key.into_owned(), tree(&body.strict()[member.value])?)));
+    let members = serde_json::Map::from_iter(members);
     let request: AdapterRequest = serde_json::from_value(members.into()).map_err(|_| invalid())?;
     let fleet = operator.cluster.fleet();
     let unload = percent_encoding::percent_decode_str(uri.path())

@@ -5,6 +5,7 @@ pub(crate) mod body_memory;
 pub(crate) mod limit;
 pub(crate) mod name_limits;
 pub(crate) mod party;
+pub(crate) mod reading_memory;
 pub(crate) mod rejections;
 pub(crate) mod response_times;
 pub(crate) mod shares;

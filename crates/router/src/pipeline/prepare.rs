@@ -44,6 +44,7 @@ use crate::metrics::Metrics;
 use crate::metrics::savings::Account;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::admit::party::Party;
+use crate::pipeline::admit::reading_memory::ReadingMemory;
 use crate::pipeline::admit::shares::Shares;
 use crate::pipeline::choose::policies;
 use crate::pipeline::prepare::gateway::Gateway;
@@ -202,6 +203,7 @@ pub(crate) struct Preparer {
     pub target_headers: TargetHeaders,
     pub trials: Trials,
     pub tokenizers: Arc<Tokenizers>,
+    pub reading_memory: ReadingMemory,
     pub shares: Arc<Shares>,
     pub urgencies: Urgencies,
     pub metrics: Metrics,

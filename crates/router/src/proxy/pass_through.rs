@@ -100,10 +100,11 @@ impl Proxy {
         let preparer = &self.preparer;
         let fleet = self.preparer.cluster.fleet();
         let route = route(&head.method, head.uri.path());
-        let body = route
-            .reaches_an_engine()
-            .then(|| scan(head, &held.bytes).ok())
-            .flatten();
+        let body = match route.reaches_an_engine().then(|| scan(head, &held.bytes)) {
+            // Engines can read such a body, so it must not pass without Cairn's checks and edits.
+            Some(Err(error)) if error.code == "too_many_values" => return Err(error),
+            scanned => scanned.and_then(Result::ok),
+        };
         if let Some(body) = &body {
             preparer.admit(head, body, exchange.admitted.as_mut())?;
         }

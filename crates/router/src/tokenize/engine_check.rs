@@ -67,7 +67,7 @@ fn samples() -> Vec<(Kind, EncodeInput)> {
         texts: vec![format!("{}{CLASS_SAMPLE}", crate::fleet::properties::SAMPLE_TEXT)],
         add_special: true,
     };
-    let chats = chats.into_iter().map(|(kind, chat)| (kind, EncodeInput::Chat(chat)));
+    let chats = chats.into_iter().map(|(kind, chat)| (kind, EncodeInput::chat(chat)));
     std::iter::once((Kind::Text, text)).chain(chats).collect()
 }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
+use cairn_tokens::Digest;
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -50,7 +51,7 @@ pub(crate) struct EngineTokenizer {
 
 #[derive(Default)]
 struct Cache {
-    by_input: HashMap<u128, Arc<Vec<Vec<u32>>>>,
+    by_input: HashMap<Digest, Arc<Vec<Vec<u32>>>>,
     /// Number of ids in `by_input`.
     ids: usize,
 }
@@ -98,12 +99,13 @@ impl EngineTokenizer {
     }
 
     /// Token ids of each prompt of a request, from the cache or from an engine of the pool. `None` if the engine
-    /// doesn't respond in time. `original` is preferred to the converted `input`.
+    /// doesn't respond in time. `original` is preferred to the converted `input`. Cached ids serve only their own `scope`.
     pub(crate) async fn encode(
         &self,
         pool: &Pool,
         input: Option<&EncodeInput>,
         original: Option<&Original>,
+        scope: Digest,
         budget: Budget,
     ) -> Option<Vec<Vec<u32>>> {
         // Engines of different types may return different ids, so no engine speaks for the pool. The ids of an image
@@ -114,7 +116,7 @@ impl EngineTokenizer {
         let engine = self.next_engine(pool, input, original)?;
         let original = original.filter(|original| self.with_known(engine, |known| known.may_have(original.path())));
         let questions = questions(pool, engine, input, original);
-        let key = cache_key(pool.variant, &questions);
+        let key = cache_key(scope, pool.variant, &questions);
         if let Some(found) = self.cache.lock().by_input.get(&key) {
             return Some(found.as_ref().clone());
         }
@@ -173,7 +175,7 @@ impl EngineTokenizer {
         read(engines.entry(engine.url.clone()).or_default())
     }
 
-    fn store(&self, key: u128, prompts: &[Vec<u32>]) {
+    fn store(&self, key: Digest, prompts: &[Vec<u32>]) {
         let ids: usize = prompts.iter().map(Vec::len).sum();
         let mut cache = self.cache.lock();
         if cache.by_input.len() >= CACHED_INPUTS_MAX || cache.ids + ids > CACHED_IDS_MAX {
@@ -251,17 +253,10 @@ pub(crate) fn any_healthy(pool: &Pool, engine_type: Option<EngineType>) -> Optio
     Some(&worker.engine)
 }
 
-fn cache_key(variant: u64, questions: &[Question]) -> u128 {
-    use sha2::{Digest, Sha256};
-    let mut hash = Sha256::new();
-    hash.update(variant.to_le_bytes());
+fn cache_key(scope: Digest, variant: u64, questions: &[Question]) -> Digest {
+    let mut key = scope.then_value(&variant);
     for (path, body) in questions.iter().filter_map(|question| question.first()) {
-        hash.update(path.as_bytes());
-        hash.update(body.as_bytes());
-        hash.update([0]);
+        key = key.then(path.as_bytes()).then(body.as_bytes());
     }
-    let bytes: [u8; 32] = hash.finalize().into();
-    let mut half = [0; 16];
-    half.copy_from_slice(&bytes[..16]);
-    u128::from_le_bytes(half)
+    key
 }

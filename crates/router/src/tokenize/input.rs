@@ -4,7 +4,7 @@ use cairn_tokens::ModelTokens;
 use serde_json::Value;
 
 use super::kinds::{Kind, Kinds};
-use crate::body::{Turns, has_item};
+use crate::body::{FullChat, Turns};
 
 /// Maximum number of bytes of a prompt's text that policies read.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
@@ -13,6 +13,8 @@ const TEXT_BYTES_MAX: usize = 64 * 1024;
 const INLINE_MESSAGES_MAX: usize = 256;
 /// Most JSON values of such a chat. Numbers and empty values have no text, but a template prints them.
 const INLINE_VALUES_MAX: usize = 16_384;
+/// Longest text of such a chat. If the router has seen the text before, rendering it and finding its ids takes about 1 ms.
+const INLINE_BYTES_MAX: usize = 1 << 20;
 
 /// The input of the tokenizer.
 #[derive(Clone, Debug)]
@@ -26,11 +28,16 @@ pub(crate) enum EncodeInput {
     },
     /// A chat whose messages consist of roles and texts only.
     PlainChat(Turns),
-    /// Any other chat: an object with all fields that determine the prompt.
-    Chat(Value),
+    /// Any other chat.
+    Chat(Box<FullChat>),
 }
 
 impl EncodeInput {
+    /// A chat of the router itself, as the body of a chat completion.
+    pub(super) fn chat(body: Value) -> Self {
+        Self::Chat(Box::new(FullChat::of(body)))
+    }
+
     /// The features of the prompt that engines may render differently.
     pub(crate) fn kinds(&self) -> Kinds {
         match self {
@@ -44,7 +51,7 @@ impl EncodeInput {
     pub(crate) fn has_items(&self) -> bool {
         match self {
             Self::Texts { .. } | Self::PlainChat(_) => false,
-            Self::Chat(chat) => chat["messages"].as_array().into_iter().flatten().any(has_item),
+            Self::Chat(chat) => chat.messages.0.iter().any(|message| message.has_item),
         }
     }
 
@@ -53,18 +60,28 @@ impl EncodeInput {
         match self {
             Self::Texts { texts, .. } => texts.iter().map(String::len).sum(),
             Self::PlainChat(turns) => turns.byte_len(),
-            Self::Chat(value) => text_bytes(value),
+            Self::Chat(chat) => chat.size().text_bytes,
         }
     }
 
-    /// Whether the template may take too long for an I/O thread, however short the texts are.
+    /// Length of the texts that probably have to be encoded, in bytes.
+    pub(super) fn new_bytes(&self) -> usize {
+        match self {
+            Self::Texts { .. } | Self::PlainChat(_) => self.byte_len(),
+            Self::Chat(chat) => chat.new_bytes,
+        }
+    }
+
+    /// Whether the template may take too long for an I/O thread, however little of the text is new.
     pub(super) fn has_many_parts(&self) -> bool {
         match self {
             Self::Texts { .. } => false,
             Self::PlainChat(turns) => turns.count() > INLINE_MESSAGES_MAX,
             Self::Chat(chat) => {
-                let messages = chat["messages"].as_array().map_or(0, Vec::len);
-                messages > INLINE_MESSAGES_MAX || count_values(chat) > INLINE_VALUES_MAX
+                let size = chat.size();
+                chat.messages.0.len() > INLINE_MESSAGES_MAX
+                    || size.values > INLINE_VALUES_MAX
+                    || size.text_bytes > INLINE_BYTES_MAX
             }
         }
     }
@@ -86,8 +103,8 @@ impl EncodeInput {
                     }
                 }
             }
-            Self::Chat(value) => {
-                for message in value["messages"].as_array().into_iter().flatten() {
+            Self::Chat(chat) => {
+                for message in chat.messages.json() {
                     push_text(&mut out, message["role"].as_str().unwrap_or_default());
                     push_text(&mut out, "\n");
                     match &message["content"] {
@@ -116,9 +133,9 @@ impl EncodeInput {
                     .iter()
                     .any(|m| tokens.surely_longer_than(&m.content, tokens_max))
             }
-            Self::Chat(value) => {
+            Self::Chat(chat) => {
                 let longer = |value: &Value| value.as_str().is_some_and(|t| tokens.surely_longer_than(t, tokens_max));
-                value["messages"].as_array().into_iter().flatten().any(|message| {
+                chat.messages.json().any(|message| {
                     longer(&message["content"])
                         || message["content"]
                             .as_array()
@@ -149,32 +166,13 @@ fn start(text: &str, bytes_max: usize) -> &str {
     &text[..end]
 }
 
-/// Number of values in a value, including itself.
-fn count_values(value: &Value) -> usize {
-    1 + match value {
-        Value::Array(list) => list.iter().map(count_values).sum(),
-        Value::Object(map) => map.values().map(count_values).sum(),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
-    }
-}
-
-/// Length of all strings in a value, in bytes.
-fn text_bytes(value: &Value) -> usize {
-    match value {
-        Value::String(text) => text.len(),
-        Value::Array(list) => list.iter().map(text_bytes).sum(),
-        Value::Object(map) => map.values().map(text_bytes).sum(),
-        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::body::ScannedBody;
 
     fn chat(json: &str) -> EncodeInput {
-        EncodeInput::Chat(serde_json::from_str(json).unwrap())
+        EncodeInput::chat(serde_json::from_str(json).unwrap())
     }
 
     #[test]
@@ -203,7 +201,7 @@ mod tests {
     fn chat_with_many_empty_parts_is_not_rendered_inline() {
         let has_many_parts = |messages: usize, numbers: usize| {
             let chat = serde_json::json!({"messages": vec![Value::Null; messages], "tools": [vec![0; numbers]]});
-            EncodeInput::Chat(chat).has_many_parts()
+            EncodeInput::chat(chat).has_many_parts()
         };
         assert!(!has_many_parts(256, 10_000));
         assert!(has_many_parts(257, 0));

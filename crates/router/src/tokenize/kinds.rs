@@ -1,8 +1,8 @@
 //! The kinds of prompts that engines may render differently.
 
 use cairn_tokens::ChatRequest;
-use serde_json::Value;
 
+use crate::body::FullChat;
 use crate::fleet::chat_rules::RuleSet;
 
 /// Something in a prompt that a router could render differently than an engine.
@@ -78,10 +78,10 @@ impl Kinds {
     }
 
     /// The kinds of a chat with these fields.
-    pub(super) fn of_chat(chat: &Value) -> Self {
-        let set = |name: &str| chat.get(name).is_some_and(|value| !value.is_null());
-        let has_tools = chat["tools"].as_array().is_some_and(|tools| !tools.is_empty());
-        let arguments = chat["chat_template_kwargs"].as_object();
+    pub(super) fn of_chat(chat: &FullChat) -> Self {
+        let set = |name: &str| !chat.option(name).is_null();
+        let has_tools = chat.tools.as_ref().is_some_and(|tools| !tools.0.is_empty());
+        let arguments = chat.option("chat_template_kwargs").as_object();
         let in_arguments = arguments.is_some_and(|arguments| arguments.contains_key("documents"));
         let has_arguments = arguments.is_some_and(|arguments| arguments.len() > usize::from(in_arguments));
         Self::default()
@@ -90,7 +90,7 @@ impl Kinds {
             .with(Kind::Tools, has_tools)
             .with(
                 Kind::ToolChoice,
-                has_tools && set("tool_choice") && chat["tool_choice"] != "auto",
+                has_tools && set("tool_choice") && chat.option("tool_choice") != "auto",
             )
             .with(Kind::Documents, set("documents") || in_arguments)
             .with(

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use cairn_tokens::ModelTokens;
+use cairn_tokens::{Digest, ModelTokens};
 use dashmap::DashMap;
 
+use crate::body::PartCache;
 use crate::config::PoolConfig;
 use crate::error::ApiError;
 use crate::fleet::chat_rules::RuleSet;
@@ -13,7 +14,9 @@ use crate::fleet::pool::Pool;
 use crate::tokenize::audit::{Audit, Check, Source};
 use crate::tokenize::engine_check;
 use crate::tokenize::from_engine::{EngineTokenizer, Original};
-use crate::tokenize::{BLOCKING_MAX, Budget, Degraded, EncodeInput, Kind, PoolTokenizer, Tokens, inline_bytes};
+use crate::tokenize::{
+    BLOCKING_MAX, Budget, Degraded, EncodeInput, Encoders, Job, Kind, PoolTokenizer, Tokens, inline_bytes,
+};
 
 /// One tokenizer for each variant of each pool, and the engines' own where that is missing or wrong.
 pub(crate) struct Tokenizers {
@@ -21,22 +24,33 @@ pub(crate) struct Tokenizers {
     by_pool: DashMap<u64, (String, Arc<PoolTokenizer>, Arc<PoolConfig>)>,
     engine: Arc<EngineTokenizer>,
     budget: Budget,
+    encoders: Arc<Encoders>,
+    /// The messages and tools that requests have had.
+    pub parts: PartCache,
 }
 
 impl Tokenizers {
-    /// No tokenizer is loaded yet.
-    pub(crate) fn new(budget: Budget, engine: EngineTokenizer) -> Self {
+    /// No tokenizer is loaded yet. The caches of parts and of token ids take at most `cache_bytes` together.
+    pub(crate) fn new(budget: Budget, engine: EngineTokenizer, cache_bytes: usize) -> Self {
+        // A byte of an agent's text takes about five bytes as a part, and one as token ids.
+        let ids_bytes = cache_bytes / 6;
         Self {
             by_pool: DashMap::new(),
             engine: Arc::new(engine),
             budget,
+            encoders: Encoders::new(ids_bytes),
+            parts: PartCache::new(cache_bytes - ids_bytes),
         }
     }
 
     /// The tokenizer of a pool, which may not be loaded yet.
     pub(crate) fn of(&self, pool: &Pool) -> Arc<PoolTokenizer> {
         let found = self.by_pool.get(&pool.variant);
-        found.map(|found| Arc::clone(&found.1)).unwrap_or_default()
+        found.map_or_else(|| Arc::new(self.unloaded()), |found| Arc::clone(&found.1))
+    }
+
+    fn unloaded(&self) -> PoolTokenizer {
+        PoolTokenizer::new(Arc::clone(&self.encoders))
     }
 
     /// Keeps a tokenizer for each of these variants, and no other. A new variant starts with a tokenizer of the same
@@ -50,7 +64,7 @@ impl Tokenizers {
                     .by_pool
                     .iter()
                     .filter(|entry| entry.0 == pool.name && fits(&entry.2));
-                let inherited = others.find_map(|entry| entry.1.inherited()).unwrap_or_default();
+                let inherited = others.find_map(|entry| entry.1.inherited()).unwrap_or_else(|| self.unloaded());
                 drop(others);
                 self.by_pool.insert(
                     pool.variant,
@@ -85,28 +99,26 @@ impl Tokenizers {
         BLOCKING_MAX * places
     }
 
-    /// Encodes a request's prompts. `original` is the body that `input` was converted from, if any. Rejects a prompt that must be
-    /// longer than `tokens_max`. A request that `can_wait` doesn't encode on its I/O thread.
+    /// Encodes a request's prompts. `original` is the body that `input` was converted from, if any.
     pub(crate) async fn encode(
         &self,
         pool: &Arc<Pool>,
         input: &Arc<EncodeInput>,
         original: Option<&Original>,
-        tokens_max: Option<u32>,
-        can_wait: bool,
+        job: Job,
     ) -> Result<Tokens, ApiError> {
         let tokenizer = self.of(pool);
         let audit = &tokenizer.audit;
         let plan = tokenizer.plan(input, &pool.engine_types, pool.chat_rules);
         let kind = kind_of(Some(input), original);
         // Boxed, so that this rare path doesn't enlarge every request's future.
-        let ask = || Box::pin(self.engine.encode(pool, Some(input), original, self.budget));
+        let ask = || Box::pin(self.engine.encode(pool, Some(input), original, job.scope, self.budget));
         if plan.is_none_or(|plan| !plan.doubtful.is_empty())
             && let Some(prompts) = ask().await
         {
             return Ok(checked(audit, Source::Engine, kind, prompts));
         }
-        let tokens = tokenizer.encode(input, plan, self.budget, tokens_max, can_wait).await?;
+        let tokens = tokenizer.encode(input, plan, self.budget, job).await?;
         let known = tokens.prompts.first().map_or(0, Vec::len);
         match tokens.degraded {
             None => {}
@@ -135,7 +147,10 @@ impl Tokenizers {
             let original = original.cloned();
             let own = tokens.prompts.clone();
             tokio::spawn(async move {
-                if let Some(prompts) = engine.encode(&pool, Some(&input), original.as_ref(), budget).await {
+                if let Some(prompts) = engine
+                    .encode(&pool, Some(&input), original.as_ref(), job.scope, budget)
+                    .await
+                {
                     audit.record(Source::Router, kind, prompts == own);
                 }
             });
@@ -149,8 +164,11 @@ impl Tokenizers {
     }
 
     /// The tokens of a body that the router can't convert to a chat, if an engine can render the body.
-    pub(crate) async fn render(&self, pool: &Pool, original: &Original) -> Option<Tokens> {
-        let prompts = self.engine.encode(pool, None, Some(original), self.budget).await?;
+    pub(crate) async fn render(&self, pool: &Pool, original: &Original, scope: Digest) -> Option<Tokens> {
+        let prompts = self
+            .engine
+            .encode(pool, None, Some(original), scope, self.budget)
+            .await?;
         Some(checked(&self.of(pool).audit, Source::Engine, original.kind, prompts))
     }
 

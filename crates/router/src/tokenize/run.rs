@@ -1,8 +1,9 @@
 //! Encodes one input with a tokenizer.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_tokens::{ChatRequest, ChatRules, ModelTokens, Prompt, PromptEnd};
+use cairn_tokens::{ChatRequest, ChatRules, Digest, ModelTokens, Prompt, PromptEnd, Terms};
 
 use super::input::EncodeInput;
 use super::kinds::{Kinds, variants};
@@ -25,29 +26,54 @@ pub(crate) struct Plan {
     pub doubtful: Kinds,
 }
 
+/// One encode, which any thread can run.
+pub(super) struct Encode {
+    pub tokens: Arc<ModelTokens>,
+    pub input: Arc<EncodeInput>,
+    pub plan: Plan,
+    pub scope: Digest,
+    pub deadline: Instant,
+}
+
+impl Encode {
+    /// The tokens that are known by the deadline. `None` if more than `bytes_max` of the text aren't cached.
+    pub(super) fn up_to(&self, bytes_max: usize) -> Option<Result<Tokens, EncodeFailed>> {
+        let mut left = Some(bytes_max);
+        let encoded = run(&self.tokens, &self.input, self.plan, self.scope, &mut |bytes| {
+            left = left.and_then(|left| left.checked_sub(bytes));
+            left.is_some() && Instant::now() < self.deadline
+        });
+        left.map(|_| encoded)
+    }
+}
+
 /// Token ids of `input`, without the configured budget. `None` if the template or the tokenizer fails.
 pub(crate) fn ids(tokens: &ModelTokens, input: &EncodeInput, rules: RuleSet) -> Option<Vec<Vec<u32>>> {
     let plan = Plan {
         rules,
         doubtful: Kinds::default(),
     };
-    run(tokens, input, plan, Instant::now() + BUDGET_MAX)
-        .ok()
-        .map(|found| found.prompts)
+    let deadline = Instant::now() + BUDGET_MAX;
+    let found = run(tokens, input, plan, Digest::default(), &mut |_| {
+        Instant::now() < deadline
+    });
+    found.ok().map(|found| found.prompts)
 }
 
+/// See [`Terms`] for `scope` and `keep_going`.
 pub(super) fn run(
     tokens: &ModelTokens,
     input: &EncodeInput,
     plan: Plan,
-    deadline: Instant,
+    scope: Digest,
+    keep_going: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Tokens, EncodeFailed> {
-    let mut may_continue = |_| Instant::now() < deadline;
+    let mut terms = Terms { scope, keep_going };
     let mut prompts = Vec::new();
     match input {
         EncodeInput::Texts { texts, add_special } => {
             for text in texts {
-                let prompt = tokens.encode_prompt_within(text, *add_special, &mut may_continue);
+                let prompt = tokens.encode_prompt_within(text, *add_special, &mut terms);
                 prompts.push(prompt.map_err(|_| EncodeFailed)?);
                 if prompts.last().is_some_and(|prompt| prompt.end != PromptEnd::Whole) {
                     break;
@@ -56,12 +82,12 @@ pub(super) fn run(
         }
         EncodeInput::PlainChat(turns) => {
             let messages = turns.messages();
-            let encode = |rules: ChatRules| tokens.encode_plain_within(rules, &messages, &mut may_continue);
+            let encode = |rules: ChatRules| tokens.encode_plain_within(rules, &messages, &mut terms);
             prompts.extend(common(plan.rules.iter().map(encode))?);
         }
-        EncodeInput::Chat(value) => {
-            let request = ChatRequest::from_body(value).map_err(|_| EncodeFailed)?;
-            let mut encode = |request: &ChatRequest<'_>| tokens.encode_chat_within(request, &mut may_continue);
+        EncodeInput::Chat(chat) => {
+            let request = chat.request().map_err(|_| EncodeFailed)?;
+            let mut encode = |request: &ChatRequest<'_>| tokens.encode_chat_within(request, &mut terms);
             prompts.extend(match plan.rules.only() {
                 Some(rules) if plan.doubtful.is_empty() => common([encode(&request.with_rules(rules))])?,
                 Some(_) | None => common(variants(request, plan.rules, plan.doubtful).iter().map(encode))?,

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 const FUNCTION_NAME_BYTES_MAX: usize = 256;
 
 /// Splits off the text of a system or developer message at the start.
-pub(super) fn split_instructions(messages: &[Json]) -> Result<(Option<String>, &[Json]), ChatError> {
+pub(super) fn split_instructions<'a>(messages: &'a [&'a Json]) -> Result<(Option<String>, &'a [&'a Json]), ChatError> {
     match messages.split_first() {
         None => Err(invalid("messages", "must contain at least one message")),
         Some((first, rest)) if is_instruction(first) => Ok((joined_text(&first["content"]), rest)),
@@ -58,8 +58,8 @@ fn texts(content: &Json) -> Result<Vec<&str>, ChatError> {
 }
 
 /// Renders messages. All reasoning before the text of the assistant's last final message is left out.
-pub(super) fn render(messages: &[Json], out: &mut Pieces) -> Result<(), ChatError> {
-    let last_final = messages.iter().rposition(has_final_text);
+pub(super) fn render(messages: &[&Json], out: &mut Pieces) -> Result<(), ChatError> {
+    let last_final = messages.iter().rposition(|message| has_final_text(message));
     let functions = called_functions(messages);
     for (at, message) in messages.iter().enumerate() {
         let role = message["role"].as_str();
@@ -137,8 +137,8 @@ fn assistant(message: &Json, reasoning: &str, out: &mut Pieces) -> Result<(), Ch
 }
 
 /// The names of the called functions by the ids of the calls. The last of several calls with the same id counts.
-fn called_functions(messages: &[Json]) -> HashMap<Option<&str>, &str> {
-    let calls = messages.iter().flat_map(tool_calls);
+fn called_functions<'a>(messages: &[&'a Json]) -> HashMap<Option<&'a str>, &'a str> {
+    let calls = messages.iter().copied().flat_map(tool_calls);
     calls
         .map(|call| {
             (

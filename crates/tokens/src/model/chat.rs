@@ -1,16 +1,14 @@
 //! Encodes conversations.
 
-use super::{ModelTokens, Prompt, PromptEnd, Rendered};
+use super::{ModelTokens, Prompt, PromptEnd, Rendered, Terms};
 use crate::Token;
 use crate::error::{ChatError, EncodeError};
 use crate::format::ContentFormat;
 use crate::harmony::{self, Marks, Piece};
+use crate::passes;
 use crate::request::{ChatRequest, ChatRules, PlainMessage};
 use serde_json::{Map, Value, json};
-
-/// Called before each segment of a text that isn't cached, with the number of bytes encoded so far. Encoding stops if
-/// the call returns `false`.
-type KeepGoing<'k> = Option<&'k mut dyn FnMut(usize) -> bool>;
+use std::sync::atomic::Ordering;
 
 impl ModelTokens {
     /// Encodes a conversation as `/v1/chat/completions` does.
@@ -25,12 +23,8 @@ impl ModelTokens {
     ///
     /// # Errors
     /// As [`Self::encode_chat`].
-    pub fn encode_chat_within(
-        &self,
-        request: &ChatRequest<'_>,
-        keep_going: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<Prompt, ChatError> {
-        self.chat(request, Some(keep_going))
+    pub fn encode_chat_within(&self, request: &ChatRequest<'_>, terms: &mut Terms<'_>) -> Result<Prompt, ChatError> {
+        self.chat(request, Some(terms))
     }
 
     /// Encodes a conversation that consists only of roles and texts, with default options. Gives the same ids as
@@ -42,7 +36,7 @@ impl ModelTokens {
         &self,
         rules: ChatRules,
         messages: &[PlainMessage<'_>],
-        keep_going: &mut dyn FnMut(usize) -> bool,
+        terms: &mut Terms<'_>,
     ) -> Result<Prompt, ChatError> {
         if self.uses_harmony(rules) {
             let messages: Vec<Value> = messages
@@ -53,10 +47,10 @@ impl ModelTokens {
                 messages: &messages,
                 ..ChatRequest::default()
             };
-            return self.chat(&request, Some(keep_going));
+            return self.chat(&request, Some(terms));
         }
         let text = self.templates.render_plain(rules, messages)?;
-        Ok(self.encode(&text, text.len(), false, Some(keep_going))?)
+        Ok(self.encode(&text, text.len(), false, Some(terms))?)
     }
 
     /// Renders a conversation that consists only of roles and texts with the chat template.
@@ -72,7 +66,7 @@ impl ModelTokens {
     /// # Errors
     /// As [`Self::encode_chat`].
     pub fn render_chat(&self, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
-        self.templates.render(request)
+        self.templates.render(request, None)
     }
 
     /// Renders a conversation as if [`crate::LoadOptions::chat_template`] were `source`, for tests of many templates. A
@@ -81,7 +75,7 @@ impl ModelTokens {
     /// # Errors
     /// As [`Self::encode_chat`].
     pub fn render_chat_with(&self, source: &str, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
-        self.templates.with_configured(source)?.render(request)
+        self.templates.with_configured(source)?.render(request, None)
     }
 
     /// Renders the chat template with variables that the caller has prepared, and encodes the text.
@@ -123,7 +117,7 @@ impl ModelTokens {
     /// the model doesn't know `none`, or takes it for another level.
     pub fn effort_without_thinking(&self) -> &'static str {
         self.effort_without_thinking.get_or_init(|| {
-            let messages = [json!({"role": "user", "content": "Hi"})];
+            let messages = vec![json!({"role": "user", "content": "Hi"})];
             let ids = |effort: &str| {
                 let effort = Value::from(effort);
                 let request = ChatRequest {
@@ -158,19 +152,26 @@ impl ModelTokens {
         self.harmony.is_some()
     }
 
-    fn chat(&self, request: &ChatRequest<'_>, keep_going: KeepGoing<'_>) -> Result<Prompt, ChatError> {
+    fn chat(&self, request: &ChatRequest<'_>, terms: Option<&mut Terms<'_>>) -> Result<Prompt, ChatError> {
         if let (ChatRules::Vllm, Some(marks)) = (request.rules, &self.harmony) {
             let marks = marks.as_ref().map_err(|()| ChatError::NoTemplate)?;
-            return self.harmony(request, marks, keep_going);
+            return self.harmony(request, marks, terms);
         }
-        let rendered = self.templates.render(request)?;
+        let mut marks = passes::Marks {
+            scope: self.scope_of_segments(terms.as_deref()),
+            list: Vec::new(),
+        };
+        let has_memos = request.messages.iter().any(|message| message.memo.is_some());
+        let reuses_passes = has_memos && !self.vocabulary.has_mismatch.load(Ordering::Relaxed);
+        let rendered = self.templates.render(request, reuses_passes.then_some(&mut marks))?;
         let text = &rendered.text;
         let special = request.add_special_tokens && request.rules == ChatRules::Vllm;
         let mut prompt = match rendered.known_bytes {
-            None => self.encode(text, text.len(), special, keep_going)?,
+            None if !marks.list.is_empty() => self.encode_marked(text, &marks, special, terms)?,
+            None => self.encode(text, text.len(), special, terms)?,
             Some(known) => {
-                let safe = self.splitter.safe_prefix(text, known);
-                let mut prompt = self.encode(text, safe, special, keep_going)?;
+                let safe = self.vocabulary.splitter.safe_prefix(text, known);
+                let mut prompt = self.encode(text, safe, special, terms)?;
                 if prompt.end != PromptEnd::Budget {
                     prompt.end = PromptEnd::Media;
                 }
@@ -193,7 +194,7 @@ impl ModelTokens {
         &self,
         request: &ChatRequest<'_>,
         marks: &Marks,
-        mut keep_going: KeepGoing<'_>,
+        mut terms: Option<&mut Terms<'_>>,
     ) -> Result<Prompt, ChatError> {
         let tools = self.templates.tools_for_vllm(request);
         let pieces = harmony::render(request, tools, &self.templates.today())?;
@@ -201,7 +202,6 @@ impl ModelTokens {
             ids: Vec::new(),
             end: PromptEnd::Whole,
         };
-        let mut done = 0;
         for piece in &pieces {
             let text = match piece {
                 Piece::Mark(mark) => {
@@ -210,24 +210,20 @@ impl ModelTokens {
                 }
                 Piece::Text(text) => text,
             };
-            let parts = self.splitter.without_added_tokens(text).ok_or(EncodeError::Tokenizer {
-                reason: "the text contains a special token that can't be encoded as text".to_owned(),
-            })?;
+            let parts = self
+                .vocabulary
+                .splitter
+                .without_added_tokens(text)
+                .ok_or(EncodeError::Tokenizer {
+                    reason: "the text contains a special token that can't be encoded as text".to_owned(),
+                })?;
             for part in parts {
-                let before = done;
-                let encoded = match &mut keep_going {
-                    None => self.encode(part, part.len(), false, None)?,
-                    Some(keep_going) => {
-                        let mut within = |bytes: usize| keep_going(before + bytes);
-                        self.encode(part, part.len(), false, Some(&mut within))?
-                    }
-                };
+                let encoded = self.encode(part, part.len(), false, terms.as_deref_mut())?;
                 prompt.ids.extend(encoded.ids);
                 if encoded.end != PromptEnd::Whole {
                     prompt.end = encoded.end;
                     return Ok(prompt);
                 }
-                done += part.len();
             }
         }
         Ok(prompt)

@@ -1,11 +1,12 @@
 //! Chat messages as SGLang passes them to the template.
 
 use super::to_jinja;
-use super::tools::Tool;
+use super::tools;
 use crate::error::ChatError;
 use crate::format::ContentFormat;
+use crate::items::{Items, Reading, Shape, Slot};
 use crate::messages::MEDIA_MARK;
-use crate::request::{PlainMessage, SglangRelease, invalid};
+use crate::request::{ChatRules, PlainMessage, SglangRelease, invalid};
 use crate::small_map::mapping;
 use minijinja::Value as Jinja;
 use serde_json::{Map, Value as Json};
@@ -27,7 +28,7 @@ const REASONING: &str = "reasoning_content";
 /// A conversation, and whether it contains media.
 #[derive(Clone)]
 pub(super) struct Messages<'a> {
-    list: Vec<Message<'a>>,
+    list: Vec<Slot<Message<'a>>>,
     pub has_media: bool,
 }
 
@@ -37,6 +38,7 @@ struct Message<'a> {
     content: Content<'a>,
     /// Whether the content comes after the other fields, which is the case if the client sent a list of parts.
     content_last: bool,
+    has_media: bool,
     fields: Vec<(&'static str, Jinja)>,
 }
 
@@ -55,22 +57,29 @@ enum Part<'a> {
 
 impl<'a> Messages<'a> {
     /// Converts `messages` for a template that expects this content format.
-    pub fn read(messages: &'a [Json], format: ContentFormat, release: SglangRelease) -> Result<Self, ChatError> {
-        let mut has_media = false;
-        let read = |message| Message::read(message, format, release, &mut has_media);
-        let list = messages.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    pub fn read(messages: &'a dyn Items, format: ContentFormat, release: SglangRelease) -> Result<Self, ChatError> {
+        let shape = Shape::Message(ChatRules::Sglang(release), format);
+        let read = |message| Message::read(message, format, release);
+        // `close` may change the last message.
+        let list = Slot::all(messages, shape, messages.count().saturating_sub(1), read)?;
+        let has_media = list.iter().filter_map(Slot::open).any(|message| message.has_media);
         Self::not_empty(list, has_media)
     }
 
     /// Converts messages that consist only of roles and texts. The content stays a string, also for templates that
     /// accept lists.
     pub fn plain(messages: &'a [PlainMessage<'a>]) -> Result<Self, ChatError> {
-        let read = |message: &'a PlainMessage<'a>| Ok(Message::of_text(role(&message.role)?, message.content.as_ref()));
+        let read = |message: &'a PlainMessage<'a>| {
+            Ok(Slot::Open(Message::of_text(
+                role(&message.role)?,
+                message.content.as_ref(),
+            )))
+        };
         let list = messages.iter().map(read).collect::<Result<Vec<_>, ChatError>>()?;
         Self::not_empty(list, false)
     }
 
-    fn not_empty(list: Vec<Message<'a>>, has_media: bool) -> Result<Self, ChatError> {
+    fn not_empty(list: Vec<Slot<Message<'a>>>, has_media: bool) -> Result<Self, ChatError> {
         if list.is_empty() {
             return Err(invalid("messages", "must contain at least one message"));
         }
@@ -80,7 +89,7 @@ impl<'a> Messages<'a> {
     /// Handles a final assistant message. With `continued`, removes the message and returns the text, which SGLang
     /// appends to the prompt. Otherwise the message becomes a user message; since 1.0.1, only if it has no reasoning.
     pub fn close(&mut self, continued: bool, release: SglangRelease) -> Option<String> {
-        let last = self.list.last().filter(|last| last.role == "assistant")?;
+        let last = self.list.last()?.open().filter(|last| last.role == "assistant")?;
         let Content::Text(text) = &last.content else {
             return None;
         };
@@ -93,14 +102,14 @@ impl<'a> Messages<'a> {
         if continued {
             return Some(text);
         }
-        self.list.push(Message::of_text("user".into(), text));
+        self.list.push(Slot::Open(Message::of_text("user".into(), text)));
         None
     }
 
     /// Returns the conversation with a marker in place of every media item.
     pub fn with_marks(&self) -> Self {
         let mut marked = self.clone();
-        for message in &mut marked.list {
+        for message in marked.list.iter_mut().filter_map(Slot::open_mut) {
             if let Content::Parts(parts) = &mut message.content {
                 for part in parts.iter_mut().filter(|part| matches!(part, Part::Media(_))) {
                     *part = Part::Text(MEDIA_MARK);
@@ -111,7 +120,7 @@ impl<'a> Messages<'a> {
     }
 
     pub fn to_jinja(&self) -> Jinja {
-        self.list.iter().map(Message::to_jinja).collect::<Vec<_>>().into()
+        Slot::to_jinja(&self.list)
     }
 }
 
@@ -121,16 +130,12 @@ impl<'a> Message<'a> {
             role,
             content: Content::Text(text.into()),
             content_last: false,
+            has_media: false,
             fields: Vec::new(),
         }
     }
 
-    fn read(
-        message: &'a Json,
-        format: ContentFormat,
-        release: SglangRelease,
-        has_media: &mut bool,
-    ) -> Result<Self, ChatError> {
+    fn read(message: &'a Json, format: ContentFormat, release: SglangRelease) -> Result<Self, ChatError> {
         let object = message.as_object();
         let object = object.ok_or_else(|| invalid("messages", "every message must be an object"))?;
         let name = object.get("role").and_then(Json::as_str);
@@ -142,7 +147,7 @@ impl<'a> Message<'a> {
             Some(Json::Array(parts)) => {
                 let parts = parts.iter().map(|part| read_part(part, &out.role));
                 let parts: Vec<Part<'a>> = parts.filter_map(Result::transpose).collect::<Result<_, _>>()?;
-                *has_media |= parts.iter().any(|part| matches!(part, Part::Media(_)));
+                out.has_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
                 out.content_last = format == ContentFormat::OpenAi;
                 out.content = content_of(parts, &out.role, format);
             }
@@ -152,6 +157,12 @@ impl<'a> Message<'a> {
             out.fields = read_fields(object, &out.role, release)?;
         }
         Ok(out)
+    }
+}
+
+impl Reading for Message<'_> {
+    fn is_settled(&self) -> bool {
+        !self.has_media
     }
 
     fn to_jinja(&self) -> Jinja {
@@ -248,9 +259,7 @@ fn read_fields(
         let value = match (name, value) {
             ("tool_calls", Json::Array(calls)) => calls.iter().map(tool_call).collect::<Result<Vec<_>, _>>()?.into(),
             ("tools", Json::Array(tools)) => {
-                let tools = tools
-                    .iter()
-                    .map(|tool| Ok(Tool::read(tool, release, false)?.to_jinja(false)));
+                let tools = tools.iter().map(|tool| tools::read(tool, release, false));
                 tools.collect::<Result<Vec<_>, ChatError>>()?.into()
             }
             ("tool_calls" | "tools", _) => return Err(invalid("messages", "tool_calls and tools must be lists")),

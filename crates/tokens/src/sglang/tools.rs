@@ -2,24 +2,17 @@
 
 use super::{schema, to_jinja};
 use crate::error::ChatError;
-use crate::request::{ChatRequest, SglangRelease, invalid};
+use crate::items::{NO_ITEMS, Shape};
+use crate::request::{ChatRequest, ChatRules, SglangRelease, invalid};
 use crate::small_map::mapping;
 use minijinja::Value as Jinja;
 use serde_json::{Map, Value as Json};
 
-/// A tool as passed to the template.
-pub(super) struct Tool {
-    kind: Jinja,
-    function: Jinja,
-    /// `None` if the template doesn't get the field.
-    defer_loading: Option<Jinja>,
-}
-
 /// The tools that the model sees: none if `tool_choice` is `none`, and only the named tool if `tool_choice` names a
 /// function.
-pub(super) fn shown(request: &ChatRequest<'_>, release: SglangRelease) -> Result<Option<Vec<Tool>>, ChatError> {
-    let tools = request.tools.unwrap_or_default();
-    if tools.is_empty() || request.forbids_tools() {
+pub(super) fn shown(request: &ChatRequest<'_>, release: SglangRelease) -> Result<Option<Vec<Jinja>>, ChatError> {
+    let tools = request.tools.unwrap_or(&NO_ITEMS);
+    if tools.count() == 0 || request.forbids_tools() {
         return Ok(None);
     }
     let named = match request.tool_choice {
@@ -28,9 +21,14 @@ pub(super) fn shown(request: &ChatRequest<'_>, release: SglangRelease) -> Result
     };
     let shown = tools
         .iter()
-        .filter(|tool| named.is_none_or(|name| tool["function"]["name"] == *name));
+        .filter(|tool| named.is_none_or(|name| tool.json["function"]["name"] == *name));
+    let keeps_schema = request.keeps_schemas;
+    let shape = Shape::Tool {
+        rules: ChatRules::Sglang(release),
+        keeps_schema,
+    };
     let shown = shown
-        .map(|tool| Tool::read(tool, release, request.keeps_schemas))
+        .map(|tool| tool.form(shape, |json| read(json, release, keeps_schema)))
         .collect::<Result<Vec<_>, _>>()?;
     if shown.is_empty() {
         return Err(invalid("tool_choice", "names a function that isn't among the tools"));
@@ -38,33 +36,29 @@ pub(super) fn shown(request: &ChatRequest<'_>, release: SglangRelease) -> Result
     Ok(Some(shown))
 }
 
-impl Tool {
-    pub(super) fn read(tool: &Json, release: SglangRelease, keeps_schema: bool) -> Result<Self, ChatError> {
-        let function = tool.get("function").and_then(Json::as_object);
-        let function =
-            function.ok_or_else(|| invalid("tools", "every tool must be an object with a function object"))?;
-        if !function.get("name").is_some_and(Json::is_string) {
-            return Err(invalid("tools", "every function must have a name, as a string"));
-        }
-        let outer = tool.get("defer_loading").filter(|v| !v.is_null());
-        Ok(Self {
-            kind: tool.get("type").map_or_else(|| "function".into(), to_jinja),
-            function: function_fields(function, outer, release, keeps_schema)?,
-            defer_loading: outer
-                .map(to_jinja)
-                .or_else(|| (release < SglangRelease::V1_0).then(|| ().into())),
-        })
+/// A tool as passed to the template.
+pub(super) fn read(tool: &Json, release: SglangRelease, keeps_schema: bool) -> Result<Jinja, ChatError> {
+    let function = tool.get("function").and_then(Json::as_object);
+    let function = function.ok_or_else(|| invalid("tools", "every tool must be an object with a function object"))?;
+    if !function.get("name").is_some_and(Json::is_string) {
+        return Err(invalid("tools", "every function must have a name, as a string"));
     }
 
-    /// The tool, or only its function if `bare` is set.
-    pub(super) fn to_jinja(&self, bare: bool) -> Jinja {
-        if bare {
-            return self.function.clone();
-        }
-        let always = [("type", self.kind.clone()), ("function", self.function.clone())];
-        let defer_loading = self.defer_loading.clone().map(|value| ("defer_loading", value));
-        mapping(always.into_iter().chain(defer_loading))
-    }
+    let outer = tool.get("defer_loading").filter(|v| !v.is_null());
+    let always = [
+        ("type", tool.get("type").map_or_else(|| "function".into(), to_jinja)),
+        ("function", function_fields(function, outer, release, keeps_schema)?),
+    ];
+    let defer_loading = outer
+        .map(to_jinja)
+        .or_else(|| (release < SglangRelease::V1_0).then(|| ().into()));
+    let defer_loading = defer_loading.map(|value| ("defer_loading", value));
+    Ok(mapping(always.into_iter().chain(defer_loading)))
+}
+
+/// Only the function of a tool from [`read`].
+pub(super) fn bare(tool: &Jinja) -> Jinja {
+    tool.get_attr("function").unwrap_or_default()
 }
 
 /// The known fields in the client's order, then the omitted fields. `strict` and `defer_loading` appear only if set.

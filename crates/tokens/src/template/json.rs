@@ -1,11 +1,16 @@
 //! The `tojson` filter of `transformers`: Python's `json.dumps`, without HTML escapes.
 
+use crate::small_map::pairs_of;
 use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{Error, ErrorKind, State, Value};
+use std::borrow::Cow;
 use std::fmt::Write;
 
 /// Maximum nesting depth. Python is limited by its recursion depth; no JSON schema in use comes near this value.
 const DEPTH_MAX: usize = 128;
+
+/// Most tools and arguments fit into this length.
+const USUAL_BYTES: usize = 1_000;
 
 /// The filter `x | tojson(ensure_ascii=False, indent=None, separators=None, sort_keys=False)`.
 pub(super) fn tojson(state: &State, value: &Value, indent: Option<Value>, kwargs: Kwargs) -> Result<String, Error> {
@@ -30,16 +35,16 @@ pub(super) fn tojson(state: &State, value: &Value, indent: Option<Value>, kwargs
     };
     let (item, key) = match kwargs.get::<Option<Value>>("separators")?.filter(|v| !v.is_none()) {
         Some(pair) => (
-            pair.get_item_by_index(0)?.to_string(),
-            pair.get_item_by_index(1)?.to_string(),
+            pair.get_item_by_index(0)?.to_string().into(),
+            pair.get_item_by_index(1)?.to_string().into(),
         ),
-        None if indent.is_some() => (",".to_owned(), ": ".to_owned()),
-        None => (", ".to_owned(), ": ".to_owned()),
+        None if indent.is_some() => (",".into(), ": ".into()),
+        None => (", ".into(), ": ".into()),
     };
     let sort_keys = kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false);
     kwargs.assert_all_used()?;
     let mut writer = Writer {
-        out: String::new(),
+        out: String::with_capacity(USUAL_BYTES),
         ensure_ascii,
         indent,
         item,
@@ -55,8 +60,8 @@ struct Writer<'a, 't, 'e> {
     out: String,
     ensure_ascii: bool,
     indent: Option<String>,
-    item: String,
-    key: String,
+    item: Cow<'static, str>,
+    key: Cow<'static, str>,
     sort_keys: bool,
     state: &'a State<'t, 'e>,
 }
@@ -100,12 +105,18 @@ impl Writer<'_, '_, '_> {
 
     fn object(&mut self, value: &Value, depth: usize) -> Result<(), Error> {
         self.out.push('{');
-        let mut keys: Vec<Value> = value.try_iter()?.collect();
+        let mut pairs = match pairs_of(value) {
+            Some(pairs) => Cow::Borrowed(pairs),
+            None => {
+                let pair = |name: Value| value.get_item(&name).map(|item| (name, item));
+                Cow::Owned(value.try_iter()?.map(pair).collect::<Result<_, _>>()?)
+            }
+        };
         if self.sort_keys {
-            keys.sort();
+            pairs.to_mut().sort_by(|(a, _), (b, _)| a.cmp(b));
         }
         let mut empty = true;
-        for name in keys {
+        for (name, item) in &*pairs {
             self.separate(&mut empty, depth);
             match name.as_str() {
                 Some(text) => self.string(text),
@@ -113,14 +124,14 @@ impl Writer<'_, '_, '_> {
                     let text = match name.kind() {
                         ValueKind::None => "null".to_owned(),
                         ValueKind::Bool => if name.is_true() { "true" } else { "false" }.to_owned(),
-                        ValueKind::Number => number(&name),
+                        ValueKind::Number => number(name),
                         _ => return Err(bad("keys must be strings, numbers, booleans or none")),
                     };
                     self.string(&text);
                 }
             }
             self.out.push_str(&self.key);
-            self.value(&value.get_item(&name)?, depth + 1)?;
+            self.value(item, depth + 1)?;
         }
         self.close('}', empty, depth);
         Ok(())
@@ -150,24 +161,35 @@ impl Writer<'_, '_, '_> {
         }
     }
 
-    fn string(&mut self, text: &str) {
+    fn string(&mut self, mut text: &str) {
+        let plain_max = if self.ensure_ascii { b'~' } else { u8::MAX };
+        let is_escaped = |byte: &u8| (*byte < b' ') | (*byte == b'"') | (*byte == b'\\') | (*byte > plain_max);
+        // A fold without branches compiles to vector instructions.
+        let is_plain = |chunk: &&[u8; 16]| !chunk.iter().fold(false, |found, byte| found | is_escaped(byte));
         self.out.push('"');
-        for c in text.chars() {
-            match c {
-                '"' => self.out.push_str("\\\""),
-                '\\' => self.out.push_str("\\\\"),
-                '\n' => self.out.push_str("\\n"),
-                '\r' => self.out.push_str("\\r"),
-                '\t' => self.out.push_str("\\t"),
-                '\u{8}' => self.out.push_str("\\b"),
-                '\u{c}' => self.out.push_str("\\f"),
-                c if (c as u32) < 0x20 || (self.ensure_ascii && !(' '..='~').contains(&c)) => {
-                    for unit in c.encode_utf16(&mut [0; 2]) {
+        loop {
+            let bytes = text.as_bytes();
+            let checked = 16 * bytes.as_chunks().0.iter().take_while(is_plain).count();
+            let found = bytes[checked..].iter().position(is_escaped);
+            let (plain, rest) = text.split_at(found.map_or(text.len(), |at| checked + at));
+            self.out.push_str(plain);
+            let mut rest = rest.chars();
+            match rest.next() {
+                None => break,
+                Some('"') => self.out.push_str("\\\""),
+                Some('\\') => self.out.push_str("\\\\"),
+                Some('\n') => self.out.push_str("\\n"),
+                Some('\r') => self.out.push_str("\\r"),
+                Some('\t') => self.out.push_str("\\t"),
+                Some('\u{8}') => self.out.push_str("\\b"),
+                Some('\u{c}') => self.out.push_str("\\f"),
+                Some(other) => {
+                    for unit in other.encode_utf16(&mut [0; 2]) {
                         let _ = write!(self.out, "\\u{unit:04x}");
                     }
                 }
-                c => self.out.push(c),
             }
+            text = rest.as_str();
         }
         self.out.push('"');
     }

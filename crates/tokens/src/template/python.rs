@@ -24,7 +24,10 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         minijinja::escape_formatter(out, state, value)
     });
     environment.add_filter("trim", |text: &Value, chars: Option<&str>| -> Value {
-        Value::from(strip(&text.to_string(), chars, true, true))
+        match text.as_str() {
+            Some(text) => Value::from(strip(text, chars, true, true)),
+            None => Value::from(strip(&text.to_string(), chars, true, true)),
+        }
     });
     environment.add_filter("string", |v: &Value| match v.as_str() {
         Some(_) => v.clone(),

@@ -4,10 +4,12 @@ use super::{LaterSystem, Template};
 use crate::error::{ChatError, LoadError};
 use crate::files::Files;
 use crate::format::ContentFormat;
+use crate::items::Items;
 use crate::media;
 use crate::messages::{Content, Conversation, PartKind, to_jinja, tools_to_jinja};
 use crate::model::Rendered;
 use crate::options::{ContentFormatOption, LoadOptions};
+use crate::passes::Marks;
 use crate::request::{ChatRequest, ChatRules, PlainMessage, invalid};
 use crate::sglang;
 use minijinja::Value as Jinja;
@@ -79,15 +81,15 @@ impl Templates {
         })
     }
 
-    /// Renders a request by the rules of its engine.
-    pub fn render(&self, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
+    /// Renders a request by the rules of its engine. With `marks`, the text may lack the parts that these stand for.
+    pub fn render(&self, request: &ChatRequest<'_>, marks: Option<&mut Marks>) -> Result<Rendered, ChatError> {
         match request.rules {
-            ChatRules::Vllm => self.render_vllm(request),
-            ChatRules::Sglang(release) => sglang::render(self, request, release),
+            ChatRules::Vllm => self.render_vllm(request, marks),
+            ChatRules::Sglang(release) => sglang::render(self, request, release, marks),
         }
     }
 
-    fn render_vllm(&self, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
+    fn render_vllm(&self, request: &ChatRequest<'_>, marks: Option<&mut Marks>) -> Result<Rendered, ChatError> {
         if request.continue_final_message && request.add_generation_prompt {
             let reason = "can't be combined with add_generation_prompt, which is true unless set to false";
             return Err(invalid("continue_final_message", reason));
@@ -95,7 +97,7 @@ impl Templates {
         let tools = self.tools_for_vllm(request);
         let template = self.choose(request, tools.is_some())?;
         let format = self.format(&template);
-        let mut conversation = Conversation::read(request.messages, format)?;
+        let mut conversation = Conversation::read(request.messages, format, request.continue_final_message)?;
         if !template.knows_developer {
             conversation.developer_to_system();
         }
@@ -106,9 +108,11 @@ impl Templates {
             true => Some(mark_continuation(&mut conversation, &template)?),
             false => None,
         };
+        // Media and a continued message are searched in the whole text.
+        let mut marks = marks.filter(|_| !conversation.has_media && continued.is_none());
         let mut render = |conversation: &Conversation<'_>| -> Result<String, ChatError> {
             variables[at].1 = conversation.to_jinja();
-            let text = template.render(&variables)?;
+            let text = template.render_marked(&variables, marks.take())?;
             match &continued {
                 Some(last) => truncate_at_continuation(text, last),
                 None => Ok(text),
@@ -128,7 +132,7 @@ impl Templates {
     }
 
     /// The tools that vLLM shows to the model.
-    pub fn tools_for_vllm<'r>(&self, request: &ChatRequest<'r>) -> Option<&'r [Json]> {
+    pub fn tools_for_vllm<'r>(&self, request: &ChatRequest<'r>) -> Option<&'r dyn Items> {
         let excluded = self.options.exclude_tools_when_tool_choice_none && request.forbids_tools();
         request.tools.filter(|_| !excluded)
     }
@@ -237,7 +241,7 @@ impl Templates {
     fn variables<'r>(
         &'r self,
         request: &ChatRequest<'r>,
-        tools: Option<&[Json]>,
+        tools: Option<&dyn Items>,
         template: &Template,
     ) -> Result<Vec<(&'r str, Jinja)>, ChatError> {
         let mut out = self.base_variables();
@@ -318,7 +322,7 @@ fn mark_continuation(conversation: &mut Conversation<'_>, template: &Template) -
     if !template.mentions("content") {
         return reject("this model's template has no content to continue");
     }
-    let Some(last) = conversation.messages.last_mut() else {
+    let Some(last) = conversation.last_mut() else {
         return reject("there is no message to continue");
     };
     let open = |text: &mut std::borrow::Cow<'_, str>| {

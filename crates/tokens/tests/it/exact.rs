@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use cairn_testkit::assert_contains;
-use cairn_tokens::{LoadOptions, ModelTokens, Pipeline};
+use cairn_tokens::{Digest, LoadOptions, ModelTokens, Pipeline, Shared, Terms};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tokenizers::Tokenizer;
@@ -307,6 +307,59 @@ fn gaps_in_added_token_ids_disable_fast_encoder() {
 }
 
 #[test]
+fn digits_apart_keep_the_fast_encoder_and_the_ids() {
+    let (_, file) = files().pop().unwrap();
+    let (ours, reference) = load(&file);
+    assert_eq!(ours.pipeline(), Pipeline::Fast);
+    let around = [
+        "",
+        "a",
+        " ",
+        "  ",
+        "\n ",
+        "'",
+        "'s",
+        "7",
+        "\u{bd}",
+        "\u{661}",
+        "<|im_end|>",
+    ];
+    for (before, after) in around
+        .into_iter()
+        .flat_map(|before| around.map(|after| (before, after)))
+    {
+        let text = format!("x{before}4{after}2{before}");
+        let expect = reference.encode(text.as_str(), false).unwrap().get_ids().to_vec();
+        assert_eq!(ours.encode_prompt(&text, false).unwrap(), expect, "{text:?}");
+    }
+}
+
+#[test]
+fn only_equal_tokenizers_share_a_vocabulary_and_ids() {
+    let shared = Shared::new(1 << 20);
+    let load = |file: &Value, config: Value| {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("tokenizer.json"), file.to_string()).unwrap();
+        std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).unwrap();
+        let options = LoadOptions {
+            shared: shared.clone(),
+            ..LoadOptions::default()
+        };
+        ModelTokens::load(dir.path(), options).unwrap()
+    };
+    let file = embedded_file();
+    let tuned = ["a", "b"].map(|template| load(&file, json!({"chat_template": template})));
+    assert_eq!(shared.vocabularies(), 1);
+    let other = load(&file, json!({"eos_token": "one text"}));
+    assert_eq!(shared.vocabularies(), 2);
+
+    let ids = [&tuned[0], &tuned[1], &other].map(|tokens| tokens.encode_prompt("one", false).unwrap());
+    assert_eq!((&ids[0], shared.cache_stats().hits), (&ids[1], 1));
+    drop(tuned);
+    assert_eq!(shared.vocabularies(), 1);
+}
+
+#[test]
 fn shared_prefix_is_served_from_cache() {
     let tokens = ModelTokens::embedded().unwrap();
     let system = "You are a careful assistant who reads all of the rules first. ".repeat(500);
@@ -336,11 +389,15 @@ fn budget_stops_encoding_and_returns_partial_ids() {
     let tokens = ModelTokens::embedded().unwrap();
     let text: String = (0..20_000).map(|n| format!("word{n} ")).collect();
     let mut calls = 0;
-    let mut stop = |_done: usize| {
+    let mut stop = |_bytes: usize| {
         calls += 1;
         calls <= 10
     };
-    let part = tokens.encode_prompt_within(&text, false, &mut stop).unwrap();
+    let mut terms = Terms {
+        scope: Digest::default(),
+        keep_going: &mut stop,
+    };
+    let part = tokens.encode_prompt_within(&text, false, &mut terms).unwrap();
     assert_eq!(part.end, cairn_tokens::PromptEnd::Budget);
     let whole = tokens.encode_prompt(&text, false).unwrap();
     assert!(

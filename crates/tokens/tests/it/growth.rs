@@ -1,12 +1,12 @@
 //! Ten times the chat or text takes about ten times the work.
 
 use cairn_testkit::instructions::counting;
-use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens, SglangRelease};
+use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens, SglangRelease, Shared};
 use serde_json::{Value, json};
 
 fn without_cache() -> ModelTokens {
     let options = LoadOptions {
-        cache_bytes_max: 0,
+        shared: Shared::new(0),
         ..LoadOptions::default()
     };
     ModelTokens::embedded_with(options).unwrap()

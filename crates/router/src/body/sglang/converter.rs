@@ -4,9 +4,11 @@ use cairn_facts::ReasoningParser;
 use serde_json::{Value, json};
 
 use super::release::Release;
+use crate::body::chat::FullChat;
+use crate::body::part::Parts;
 
 /// What the conversion depends on in one engine. `None` is unknown, and only matters for a body that needs the fact.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Converter {
     pub release: Release,
     pub reasoning_parser: ReasoningParser,
@@ -16,11 +18,11 @@ pub(crate) struct Converter {
     pub reads_reasoning: Option<bool>,
 }
 
-pub(super) fn add_tools(chat: &mut Value, tools: Vec<Value>, choice: Value) {
-    if !tools.is_empty() {
-        chat["tools"] = tools.into();
+pub(super) fn add_tools(chat: &mut FullChat, tools: Parts, choice: Value) {
+    if !tools.0.is_empty() {
+        chat.tools = Some(tools);
         if !choice.is_null() {
-            chat["tool_choice"] = choice;
+            chat.set("tool_choice", choice);
         }
     }
 }

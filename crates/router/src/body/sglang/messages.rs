@@ -5,63 +5,27 @@ use serde_json::{Map, Value, json};
 
 use super::converter::{Converter, add_tools, object_or_empty, parts_of, text_of, texts_of};
 use super::release::Release;
+use crate::api::Conversation;
+use crate::body::chat::FullChat;
+use crate::body::part::{Parts, Role};
+use crate::body::source::{Conversion, Source};
+use crate::body::vllm::converts;
+use crate::body::vllm::messages::system_message;
 
 /// Longest id of a call whose result becomes several messages. Each of them has a copy of the id.
 const REPEATED_ID_BYTES_MAX: usize = 256;
 
-pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option<Value> {
-    let is_v1 = converter.release >= Release::V1;
-    let system: Vec<&str> = match body.get("system") {
-        None | Some(Value::Null) => Vec::new(),
-        Some(Value::String(text)) => Some(text.as_str())
-            .filter(|text| !text.trim().is_empty())
-            .into_iter()
-            .collect(),
-        Some(Value::Array(blocks)) => blocks.iter().map(text_of).collect::<Option<_>>()?,
-        Some(Value::Bool(_) | Value::Number(_) | Value::Object(_)) => return None,
-    };
-    let mut system: Vec<&str> = system.into_iter().filter(|text| !text.is_empty()).collect();
-    let mut messages = Vec::new();
-    let sent = body.get("messages")?.as_array()?;
-    let leading = sent.iter().take_while(|message| message["role"] == "system").count();
-    let last_user = sent.iter().rposition(|message| message["role"] == "user");
-    for (at, message) in sent.iter().enumerate() {
-        let role = message["role"].as_str()?;
-        if is_v1 && message["clear_at"] == "next_user_message" && Some(at) < last_user {
-            continue;
-        }
-        match &message["content"] {
-            content if role == "system" && !converter.keeps_later_system? => {
-                let texts = texts_of(content)?.into_iter().map(str::trim);
-                let texts: Vec<&str> = texts.filter(|text| !text.is_empty()).collect();
-                if !is_v1 || at < leading {
-                    system.extend(texts);
-                } else if !texts.is_empty() {
-                    attach_system(&mut messages, &texts.join("\n"));
-                }
-            }
-            Value::String(text) => messages.push(json!({"role": role, "content": text})),
-            Value::Array(blocks) => push_blocks(&mut messages, role, blocks, converter)?,
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
-        }
-    }
-    if !system.is_empty() {
-        messages.insert(0, json!({"role": "system", "content": system.join("\n")}));
-    }
-    let mut chat = json!({"messages": messages});
+pub(super) fn chat_of(source: &Source<'_>, converter: Converter) -> Option<FullChat> {
+    let mut chat = conversation_of(source, converter)?;
     let mut arguments = Map::new();
-    if let Some(thinking) = body.get("thinking").filter(|thinking| !thinking.is_null())
-        && converter.reasoning_parser != ReasoningParser::Absent
-    {
+    let thinking = source.body.value("thinking");
+    if !thinking.is_null() && converter.reasoning_parser != ReasoningParser::Absent {
         // SGLang sets only the variable that the template reads. Setting both has the same effect.
         for name in ["thinking", "enable_thinking"] {
             arguments.insert(name.into(), json!(thinking["type"] != "disabled"));
         }
     }
-    match body
-        .get("output_config")
-        .map_or(&Value::Null, |config| &config["effort"])
-    {
+    match &source.body.value("output_config")["effort"] {
         Value::Null => {}
         effort => {
             let effort = if effort == "xhigh" {
@@ -73,39 +37,146 @@ pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option
         }
     }
     if !arguments.is_empty() {
-        chat["chat_template_kwargs"] = arguments.into();
+        chat.set("chat_template_kwargs", arguments);
     }
-    let tools = body.get("tools").and_then(Value::as_array).into_iter().flatten();
-    // Tools of another type run on Anthropic's servers, and are left out.
-    let tools = tools.filter(|tool| tool["type"].is_null() || tool["type"] == "custom");
-    let tools: Vec<Value> = tools
-        .map(|tool| {
-            // The template sees the members in this order, and then the missing ones.
-            let mut function = json!({"name": tool["name"]});
-            if let Some(description) = tool["description"].as_str().or((!is_v1).then_some("")) {
-                function["description"] = description.into();
-            }
-            function["parameters"] = tool["input_schema"].clone();
-            if let Some(schema) = function["parameters"].as_object_mut()
-                && converter.release >= Release::EARLIER_REASONING
-            {
-                schema.entry("type").or_insert("object".into());
-            }
-            function["strict"] = (tool["strict"] == true && converter.release >= Release::V0_5_23).into();
-            json!({"type": "function", "function": function, "defer_loading": tool["defer_loading"]})
-        })
-        .collect();
-    let choice = body.get("tool_choice").unwrap_or(&Value::Null);
-    add_tools(
-        &mut chat,
-        tools,
-        match choice["type"].as_str() {
-            Some("none") => json!("none"),
-            Some("tool") => json!({"type": "function", "function": {"name": choice["name"]}}),
-            _ => Value::Null,
-        },
-    );
+
+    let step = source.tool_step("sglang messages", converter.release);
+    let tools = step.convert_all(source.tools()?, |tool| tools_of(&tool, converter.release))?;
+    let choice = source.body.value("tool_choice");
+    let choice = match choice["type"].as_str() {
+        Some("none") => json!("none"),
+        Some("tool") => json!({"type": "function", "function": {"name": choice["name"]}}),
+        _ => Value::Null,
+    };
+    add_tools(&mut chat, tools, choice);
     Some(chat)
+}
+
+/// A chat with the messages for `system` and `messages`.
+fn conversation_of(source: &Source<'_>, converter: Converter) -> Option<FullChat> {
+    let is_v1 = converter.release >= Release::V1;
+    let step = source.message_step("sglang messages", converter);
+    let convert = |message: Value| Conversion {
+        values: messages_of(&message, converter),
+        is_marked: is_v1 && message["clear_at"] == "next_user_message",
+    };
+    let sent = Vec::from_iter(source.conversation("messages")?.map(|item| step.convert(item, convert)));
+    let leading = sent.iter().take_while(|message| message.role == Role::System).count();
+    let last_user = sent.iter().rposition(|message| message.role == Role::User);
+
+    let moves_system = converter.keeps_later_system == Some(false);
+    let mut system = system_of(source)?;
+    let mut messages = Parts::default();
+    let mut had_inline_system = false;
+    for (at, message) in sent.into_iter().enumerate() {
+        let is_cleared = message.is_marked && Some(at) < last_user;
+        if is_cleared {
+            continue;
+        }
+        let parts = message.parts?;
+        had_inline_system |= message.role == Role::System && at >= leading && !parts.is_empty();
+        if message.role == Role::System && moves_system && (!is_v1 || at < leading) {
+            system.0.extend(parts);
+        } else {
+            messages.0.extend(parts);
+        }
+    }
+    if moves_system && had_inline_system {
+        messages = with_attached_system(source, messages);
+    }
+
+    let step = source.message_step("sglang joined system", ());
+    let mut all = step.combine_runs(
+        system,
+        |_, _| true,
+        |system| system_message(&Vec::from_iter(system.iter().filter_map(|one| one["content"].as_str())).join("\n")),
+    );
+    all.0.extend(messages.0);
+    Some(FullChat {
+        messages: all,
+        had_inline_system,
+        ..FullChat::default()
+    })
+}
+
+/// A system message for each text of the body's `system`.
+fn system_of(source: &Source<'_>) -> Option<Parts> {
+    if let Some(blocks) = source.body.items("system") {
+        let step = source.message_step("sglang system block", ());
+        return step.convert_all(blocks, |block| Some(system_message(text_of(&block)?)));
+    }
+    let step = source.message_step("sglang system text", ());
+    step.convert_all(source.body.raw("system"), |text| {
+        let text = text.as_str()?;
+        Some(system_message(if text.trim().is_empty() { "" } else { text }))
+    })
+}
+
+/// What a message becomes on its own. A system message that the template doesn't take becomes one with the text to move.
+fn messages_of(message: &Value, converter: Converter) -> Option<Vec<Value>> {
+    if !converts(Conversation::Messages, message) {
+        return None;
+    }
+    let role = message["role"].as_str()?;
+    let mut messages = Vec::new();
+    match &message["content"] {
+        content if role == "system" && !converter.keeps_later_system? => {
+            let texts = texts_of(content)?.into_iter().map(str::trim);
+            let texts: Vec<&str> = texts.filter(|text| !text.is_empty()).collect();
+            messages = system_message(&texts.join("\n"));
+        }
+        Value::String(text) => messages.push(json!({"role": role, "content": text})),
+        Value::Array(blocks) => push_blocks(&mut messages, role, blocks, converter)?,
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
+    }
+    Some(messages)
+}
+
+/// What a tool becomes in a chat.
+fn tools_of(tool: &Value, release: Release) -> Option<Vec<Value>> {
+    tool.as_object()?;
+    // Tools of another type run on Anthropic's servers, and are left out.
+    if !tool["type"].is_null() && tool["type"] != "custom" {
+        return Some(Vec::new());
+    }
+    // The template sees the members in this order, and then the missing ones.
+    let mut function = json!({"name": tool["name"]});
+    if let Some(description) = tool["description"].as_str().or((release < Release::V1).then_some("")) {
+        function["description"] = description.into();
+    }
+    function["parameters"] = tool["input_schema"].clone();
+    if let Some(schema) = function["parameters"].as_object_mut()
+        && release >= Release::EARLIER_REASONING
+    {
+        schema.entry("type").or_insert("object".into());
+    }
+    function["strict"] = (tool["strict"] == true && release >= Release::V0_5_23).into();
+    let mut converted = json!({"type": "function", "function": null, "defer_loading": tool["defer_loading"]});
+    converted["function"] = function;
+    Some(vec![converted])
+}
+
+/// Replaces each system message as [`attach_system`] does.
+fn with_attached_system(source: &Source<'_>, messages: Parts) -> Parts {
+    let attach = |run: Vec<Value>| {
+        let mut attached = Vec::new();
+        for message in run {
+            match message["content"].as_str() {
+                Some(text) if message["role"] == "system" => attach_system(&mut attached, text),
+                Some(_) | None => attached.push(message),
+            }
+        }
+        attached
+    };
+    let step = source.message_step("sglang attached system", ());
+    let mut attached = Vec::new();
+    for run in messages.0.chunk_by(|_, next| next.is_system()) {
+        match run {
+            [single] if !single.is_system() => attached.push(single.clone()),
+            _ => attached.extend(step.combine(run, attach)),
+        }
+    }
+    Parts(attached)
 }
 
 /// Adds a system message's text to the preceding message of the user or a tool, or else as a message of the user.

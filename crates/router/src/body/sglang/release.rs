@@ -4,7 +4,7 @@ use cairn_facts::{ChatSettings, ReleaseNumber};
 use cairn_tokens::SglangRelease;
 
 /// The release of an engine. Each constant is the first release with a behaviour.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Release(ReleaseNumber);
 
 impl Release {

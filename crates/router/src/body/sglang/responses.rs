@@ -1,73 +1,100 @@
 //! SGLang's conversion of `/v1/responses` (`entrypoints/openai/serving_responses.py`).
 
-use cairn_tokens::parse_json;
-use serde_json::{Map, Value, json};
+use cairn_tokens::{parse_json, sglang_rewrites_schema};
+use serde_json::{Value, json};
 
 use super::converter::{Converter, add_tools, object_or_empty, parts_of, texts_of};
 use super::release::Release;
-use crate::body::vllm::responses::messages_of;
+use crate::api::Conversation;
+use crate::body::chat::FullChat;
+use crate::body::part::Parts;
+use crate::body::source::{Conversion, Source};
+use crate::body::vllm::converts;
+use crate::body::vllm::responses::{are_answers, messages_of};
 
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:\n";
 
-pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option<Value> {
-    let is_set = |key: &str| body.get(key).is_some_and(|value| !value.is_null());
-    if is_set("previous_response_id") || is_set("prompt") {
-        return None;
+/// The chat of a body. Also says whether the model sees a schema that SGLang would change at other paths.
+pub(super) fn chat_of(source: &Source<'_>, converter: Converter) -> Option<(FullChat, bool)> {
+    let release = converter.release;
+    let step = source.message_step("sglang responses", release);
+    let messages = messages_of(source, &step, |item| messages_of_item(&item, release))?;
+    let step = source.message_step("sglang answer", release);
+    let mut messages = step.combine_runs(messages, are_answers, |answers| joined(answers, release));
+    let had_inline_system = messages.has_inline_system();
+    let mut system = messages.0.iter().enumerate().filter(|(_, message)| message.is_system());
+    let is_usual = system.all(|(at, message)| at == 0 && message.json["content"].is_string());
+    if !is_usual && !converter.keeps_later_system? {
+        messages = with_merged_system(source, messages);
     }
-    let mut messages = messages_of(body, |messages, item| push_item(messages, item, converter.release))?;
-    let is_system = |message: &Value| message["role"] == "system";
-    let is_usual = |(at, message): (usize, &Value)| !is_system(message) || (at == 0 && message["content"].is_string());
-    if !messages.iter().enumerate().all(is_usual) && !converter.keeps_later_system? {
-        merge_system(&mut messages);
-    }
-    let mut chat = json!({"messages": messages});
-    if is_set("chat_template_kwargs") {
-        chat["chat_template_kwargs"] = body["chat_template_kwargs"].clone();
-    }
-    if let Some(Value::Object(reasoning)) = body.get("reasoning")
-        && converter.release >= Release::EFFORT
+
+    let mut chat = FullChat {
+        messages,
+        had_inline_system,
+        options: source.body.object(&["chat_template_kwargs"]),
+        ..FullChat::default()
+    };
+    if let Value::Object(reasoning) = source.body.value("reasoning")
+        && release >= Release::EFFORT
     {
-        chat["reasoning_effort"] = reasoning.get("effort").cloned().unwrap_or_else(|| json!("medium"));
+        let effort = reasoning.get("effort").cloned().unwrap_or_else(|| json!("medium"));
+        chat.set("reasoning_effort", effort);
     }
-    let tools = body.get("tools").and_then(Value::as_array).into_iter().flatten();
-    let tools: Option<Vec<Value>> = tools
-        .map(|tool| {
-            let strict = tool["strict"] == true;
-            let function = json!({"name": tool["name"], "description": tool["description"],
-                "parameters": tool["parameters"], "strict": strict});
-            (tool["type"] == "function").then(|| json!({"type": "function", "function": function}))
-        })
-        .collect();
-    let choice = body.get("tool_choice").unwrap_or(&Value::Null);
-    let named = choice.get("name").or_else(|| choice["function"].get("name"));
-    add_tools(
-        &mut chat,
-        tools?,
-        match named {
-            Some(name) if choice["type"] == "function" => json!({"type": "function", "function": {"name": name}}),
-            _ if choice == "none" => json!("none"),
-            _ => Value::Null,
-        },
-    );
-    Some(chat)
+    let has_kept_schema = read_tools(source, &mut chat, release)?;
+    Some((chat, has_kept_schema))
+}
+
+/// Adds the tools to a chat. Returns whether the model sees a schema that SGLang would change at other paths.
+fn read_tools(source: &Source<'_>, chat: &mut FullChat, release: Release) -> Option<bool> {
+    let sent = source.body.value("tool_choice");
+    let choice = match sent.get("name").or_else(|| sent["function"].get("name")) {
+        Some(name) if sent["type"] == "function" => json!({"type": "function", "function": {"name": name}}),
+        _ if sent == "none" => json!("none"),
+        _ => Value::Null,
+    };
+    let chosen = choice["function"]["name"].as_str();
+    let is_shown = |tool: &Value| choice.is_null() || tool["function"]["name"].as_str() == chosen;
+
+    let convert = |tool: Value| {
+        let converted = json!({"type": "function", "function": {"name": tool["name"], "description": tool["description"],
+            "parameters": tool["parameters"], "strict": tool["strict"] == true}});
+        Conversion {
+            values: (tool["type"] == "function").then(|| vec![converted]),
+            is_marked: sglang_rewrites_schema(&tool["parameters"], release.chat_rules()),
+        }
+    };
+    let step = source.tool_step("sglang responses", release);
+    let mut tools = Parts::default();
+    let mut has_kept_schema = false;
+    for item in source.tools()? {
+        let converted = step.convert(item, convert);
+        for tool in converted.parts? {
+            has_kept_schema |= converted.is_marked && is_shown(&tool.json);
+            tools.0.push(tool);
+        }
+    }
+    add_tools(chat, tools, choice);
+    Some(has_kept_schema)
 }
 
 /// Moves the texts of all system messages into one message at the start.
-fn merge_system(messages: &mut Vec<Value>) {
-    let mut texts: Vec<String> = Vec::new();
-    messages.retain(|message| {
-        let is_system = message["role"] == "system";
-        if is_system {
-            texts.extend(texts_of(&message["content"]).into_iter().flatten().map(str::to_owned));
-        }
-        !is_system
-    });
-    messages.insert(0, json!({"role": "system", "content": texts.join("\n\n")}));
+fn with_merged_system(source: &Source<'_>, messages: Parts) -> Parts {
+    let (system, others): (Vec<_>, Vec<_>) = messages.0.into_iter().partition(|message| message.is_system());
+    let merged = source
+        .message_step("sglang merged system", ())
+        .combine(&system, |system| {
+            let texts = system.iter().filter_map(|message| texts_of(&message["content"]));
+            vec![json!({"role": "system", "content": Vec::from_iter(texts.flatten()).join("\n\n")})]
+        });
+    Parts(merged.chain(others).collect())
 }
 
-/// Adds the message for an input item. Consecutive items of the assistant are one message.
-fn push_item(messages: &mut Vec<Value>, item: &Value, release: Release) -> Option<()> {
+/// What an input item becomes on its own.
+fn messages_of_item(item: &Value, release: Release) -> Option<Vec<Value>> {
+    if !converts(Conversation::Responses, item) {
+        return None;
+    }
     let message = match item.get("type").map_or(Some("message"), Value::as_str)? {
         "message" => {
             let mut texts: Vec<String> = texts_of(&item["content"])?.into_iter().map(str::to_owned).collect();
@@ -101,7 +128,7 @@ fn push_item(messages: &mut Vec<Value>, item: &Value, release: Release) -> Optio
                 Some(text) => json!({"role": "assistant", "reasoning_content": text}),
                 // The reasoning is in a form that only the engine reads.
                 None if item["encrypted_content"].is_string() => return None,
-                None => return Some(()),
+                None => return Some(Vec::new()),
             }
         }
         "function_call" if item.get("namespace").is_none_or(Value::is_null) => {
@@ -116,14 +143,22 @@ fn push_item(messages: &mut Vec<Value>, item: &Value, release: Release) -> Optio
         }
         _ => return None,
     };
-    match messages.last_mut() {
-        Some(last) if continues(last, &message, release) => merge(last, message),
-        Some(_) | None => messages.push(message),
-    }
-    Some(())
+    Some(vec![message])
 }
 
-/// Whether two consecutive messages are one answer.
+/// Joins consecutive messages of the assistant that are one answer.
+fn joined(messages: Vec<Value>, release: Release) -> Vec<Value> {
+    let mut answers = Vec::new();
+    for message in messages {
+        match answers.last_mut() {
+            Some(last) if continues(last, &message, release) => merge(last, message),
+            Some(_) | None => answers.push(message),
+        }
+    }
+    answers
+}
+
+/// Whether two consecutive messages of the assistant are one answer.
 fn continues(last: &Value, next: &Value, release: Release) -> bool {
     let has_only = |message: &Value, member| {
         message
@@ -131,11 +166,9 @@ fn continues(last: &Value, next: &Value, release: Release) -> bool {
             .is_some_and(|all| all.len() == 2 && all.contains_key(member))
     };
     let calls_after_commentary = last["phase"] == "commentary" && has_only(next, "tool_calls");
-    last["role"] == "assistant"
-        && next["role"] == "assistant"
-        && (last["phase"] == next["phase"]
-            || (has_only(last, "reasoning_content") && release >= Release::V0_5_23)
-            || (calls_after_commentary && release >= Release::V1))
+    last["phase"] == next["phase"]
+        || (has_only(last, "reasoning_content") && release >= Release::V0_5_23)
+        || (calls_after_commentary && release >= Release::V1)
 }
 
 /// Appends in place, because an answer can have any number of items.

@@ -5,125 +5,103 @@
 use cairn_facts::{ChatSettings, ReleaseNumber};
 use serde_json::{Map, Value, json};
 
-/// Start of a text that an Anthropic client adds to system prompts. The text changes with every request, and engines
-/// remove it.
-pub(crate) const BILLING_HEADER: &str = "x-anthropic-billing-header";
+use crate::body::chat::FullChat;
+use crate::body::content::BILLING_HEADER;
+use crate::body::part::Parts;
+use crate::body::source::Source;
 
 /// The first release that puts a tool's result and its references to other tools into one message.
 const JOINS_REFERENCES: ReleaseNumber = [0, 34, 0];
 
-/// Marks a chat that newer releases make in another way. Bodies are converted before their pool is known.
-const DEPENDS_ON_RELEASE: &str = "cairn_depends_on_release";
+/// The fields of a tool, with their names in a chat completion.
+const TOOL_FIELDS: [(&str, &str); 3] = [
+    ("name", "name"),
+    ("description", "description"),
+    ("input_schema", "parameters"),
+];
 
-/// The references to tools in the results of tools.
-#[derive(Default)]
-pub(super) struct References {
-    /// See [`JOINS_REFERENCES`].
-    are_joined: bool,
-    /// Whether the body has any.
-    occur: bool,
-}
-
-/// The chat of a body of `/v1/messages`. It still needs [`for_releases`].
-pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
-    let mut references = References::default();
-    let mut chat = convert(body, &mut references)?;
-    if references.occur {
-        chat[DEPENDS_ON_RELEASE] = true.into();
-    }
-    Some(chat)
-}
-
-/// Adapts a chat from [`from_messages`] to engines with these settings. `None` if they disagree.
-pub(crate) fn for_releases(
-    chat: &mut Value,
-    body: impl FnOnce() -> Option<Map<String, Value>>,
-    engines: &[ChatSettings],
-) -> Option<()> {
-    if chat.as_object_mut()?.shift_remove(DEPENDS_ON_RELEASE).is_none() {
-        return Some(());
-    }
+/// The chat of a body of `/v1/messages`, if engines with all these settings make the same.
+pub(crate) fn chat_of(source: &Source<'_>, engines: &[ChatSettings]) -> Option<FullChat> {
     let joins = |settings: &ChatSettings| settings.release >= Some(JOINS_REFERENCES);
-    if !engines.iter().any(joins) {
-        return Some(());
-    }
-    if !engines.iter().all(joins) {
+    let any_joins = engines.iter().any(joins);
+    let chat = convert(source, any_joins)?;
+    if any_joins && !engines.iter().all(joins) && !chat.equals(&convert(source, false)?) {
         return None;
     }
-    let mut references = References {
-        are_joined: true,
-        occur: true,
-    };
-    *chat = convert(&body()?, &mut references)?;
-    Some(())
-}
-
-fn convert(body: &Map<String, Value>, references: &mut References) -> Option<Value> {
-    let mut messages = Vec::new();
-    let system = match body.get("system") {
-        None | Some(Value::Null) => String::new(),
-        // A text that isn't in a block is kept whole.
-        Some(Value::String(text)) => text.clone(),
-        Some(content) => system_text(content)?,
-    };
-    if !system.is_empty() {
-        messages.push(json!({"role": "system", "content": system}));
-    }
-    for message in body.get("messages")?.as_array()? {
-        push_message(&mut messages, message, references)?;
-    }
-    let mut chat = json!({"messages": messages});
-    if let Some(kwargs) = body.get("chat_template_kwargs") {
-        chat["chat_template_kwargs"] = kwargs.clone();
-    }
-    if let Some(effort) = body.get("output_config").and_then(|config| config.get("effort")) {
-        chat["reasoning_effort"] = effort.clone();
-    }
-    if body
-        .get("thinking")
-        .is_some_and(|thinking| matches!(thinking["type"].as_str(), Some("disabled" | "between_tools")))
-    {
-        chat["reasoning_effort"] = json!("none");
-    }
-    let tools = body.get("tools").and_then(Value::as_array).into_iter().flatten();
-    let tools: Option<Vec<Value>> = tools
-        .map(|tool| {
-            function(
-                tool,
-                &[
-                    ("name", "name"),
-                    ("description", "description"),
-                    ("input_schema", "parameters"),
-                ],
-            )
-            .map(|mut tool| {
-                if let Some(schema) = tool.pointer_mut("/function/parameters").and_then(Value::as_object_mut) {
-                    schema.entry("type").or_insert("object".into());
-                }
-                tool
-            })
-        })
-        .collect();
-    let none = body.get("tool_choice").is_some_and(|choice| choice["type"] == "none");
-    add_tools(&mut chat, tools?, none);
     Some(chat)
 }
 
-/// Adds what a message becomes in a chat.
-pub(super) fn push_message(messages: &mut Vec<Value>, message: &Value, references: &mut References) -> Option<()> {
+/// See [`JOINS_REFERENCES`] for `joins_references`.
+fn convert(source: &Source<'_>, joins_references: bool) -> Option<FullChat> {
+    let mut messages = system_of(source)?;
+    let step = source.message_step("vllm messages", joins_references);
+    let sent = source.conversation("messages")?;
+    messages.0.extend(
+        step.convert_all(sent, |message| messages_of(&message, joins_references))?
+            .0,
+    );
+    let mut chat = FullChat {
+        had_inline_system: messages.has_inline_system(),
+        messages,
+        options: source.body.object(&["chat_template_kwargs"]),
+        ..FullChat::default()
+    };
+
+    if let Some(effort) = source.body.value("output_config").get("effort") {
+        chat.set("reasoning_effort", effort.clone());
+    }
+    let thinking = source.body.value("thinking");
+    if matches!(thinking["type"].as_str(), Some("disabled" | "between_tools")) {
+        chat.set("reasoning_effort", "none");
+    }
+
+    let tools = source
+        .tool_step("vllm messages", ())
+        .convert_all(source.tools()?, |tool| {
+            let mut tool = function(tool, &TOOL_FIELDS)?;
+            if let Some(schema) = tool["function"].get_mut("parameters").and_then(Value::as_object_mut) {
+                schema.entry("type").or_insert("object".into());
+            }
+            Some(vec![tool])
+        })?;
+    add_tools(&mut chat, tools, source.body.value("tool_choice")["type"] == "none");
+    Some(chat)
+}
+
+/// The message for the body's `system`, unless that is empty. Blocks are converted one by one, because a client may change one
+/// of them in each request.
+fn system_of(source: &Source<'_>) -> Option<Parts> {
+    let Some(blocks) = source.body.items("system") else {
+        // A text that isn't in a block is kept whole.
+        let step = source.message_step("vllm system text", ());
+        return step.convert_all(source.body.raw("system"), |text| Some(system_message(text.as_str()?)));
+    };
+    let step = source.message_step("vllm system block", ());
+    let blocks = step.convert_all(blocks, |block| {
+        let text = text_of(&block, &["text"])?;
+        Some(system_message(if text.starts_with(BILLING_HEADER) { "" } else { text }))
+    })?;
+    let step = source.message_step("vllm merged system", ());
+    Some(step.combine_runs(blocks, |_, _| true, merged_system))
+}
+
+/// No message for an empty text.
+pub(crate) fn system_message(text: &str) -> Vec<Value> {
+    if text.is_empty() {
+        return Vec::new();
+    }
+    vec![json!({"role": "system", "content": text})]
+}
+
+/// What a message becomes in a chat.
+pub(super) fn messages_of(message: &Value, joins_references: bool) -> Option<Vec<Value>> {
     let role = message["role"].as_str()?;
     match &message["content"] {
-        content if role == "system" => {
-            let text = system_text(content)?;
-            if !text.is_empty() {
-                messages.push(json!({"role": role, "content": text}));
-            }
-        }
-        Value::String(text) => messages.push(json!({"role": role, "content": text})),
-        Value::Array(blocks) => push_blocks(messages, role, blocks, references)?,
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
+        content if role == "system" => Some(system_message(&system_text(content)?)),
+        Value::String(text) => Some(vec![json!({"role": role, "content": text})]),
+        Value::Array(blocks) => messages_of_blocks(role, blocks, joins_references),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => None,
     }
-    Some(())
 }
 
 /// The text of a system message in a conversation.
@@ -145,29 +123,28 @@ fn system_text(content: &Value) -> Option<String> {
 }
 
 /// Whether a chat has system messages after the first message.
-pub(crate) fn has_later_system(chat: &Value) -> bool {
-    let messages = chat["messages"].as_array().into_iter().flatten();
-    messages.skip(1).any(|message| message["role"] == "system")
+pub(crate) fn has_later_system(chat: &FullChat) -> bool {
+    chat.messages.0.iter().skip(1).any(|message| message.is_system())
 }
 
 /// Moves the texts of all system messages into one message at the start of the chat.
-pub(crate) fn merge_system(chat: &mut Value) {
-    let Some(messages) = chat["messages"].as_array_mut() else {
-        return;
-    };
-    let mut text = String::new();
-    messages.retain(|message| {
-        let is_system = message["role"] == "system";
-        if is_system {
-            text.push_str(message["content"].as_str().unwrap_or_default());
-        }
-        !is_system
-    });
-    messages.insert(0, json!({"role": "system", "content": text}));
+pub(crate) fn merge_system(source: &Source<'_>, chat: &mut FullChat) {
+    let (system, others): (Vec<_>, Vec<_>) = chat.messages.0.drain(..).partition(|message| message.is_system());
+    let merged = source
+        .message_step("vllm merged system", ())
+        .combine(&system, merged_system);
+    chat.messages = Parts(merged.chain(others).collect());
 }
 
-/// Adds the messages for a list of content blocks.
-fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], references: &mut References) -> Option<()> {
+fn merged_system(messages: Vec<Value>) -> Vec<Value> {
+    system_message(&String::from_iter(
+        messages.iter().filter_map(|message| message["content"].as_str()),
+    ))
+}
+
+/// The messages for a list of content blocks.
+fn messages_of_blocks(role: &str, blocks: &[Value], joins_references: bool) -> Option<Vec<Value>> {
+    let mut messages = Vec::new();
     let mut parts = Vec::new();
     let mut calls = Vec::new();
     let mut reasoning = String::new();
@@ -206,13 +183,12 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], referenc
                 }
                 let id = &block["tool_use_id"];
                 let text = texts.join("\n");
-                if found.is_empty() || !references.are_joined {
+                if found.is_empty() || !joins_references {
                     messages.push(json!({"role": "tool", "tool_call_id": id, "content": text}));
                 } else if !text.is_empty() {
                     found.push(json!({"type": "text", "text": text}));
                 }
                 if !found.is_empty() {
-                    references.occur = true;
                     messages.push(json!({"role": "tool", "tool_call_id": id, "content": found}));
                 }
             }
@@ -224,16 +200,16 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], referenc
         message["reasoning"] = json!(reasoning);
     }
     if !calls.is_empty() {
-        message["tool_calls"] = json!(calls);
+        message["tool_calls"] = calls.into();
     }
     match parts.as_slice() {
-        [] if role == "user" => return Some(()),
+        [] if role == "user" => return Some(messages),
         [] => {}
         [part] => message["content"] = part["text"].clone(),
-        _ => message["content"] = json!(parts),
+        _ => message["content"] = parts.into(),
     }
     messages.push(message);
-    Some(())
+    Some(messages)
 }
 
 /// The arguments of a tool call as JSON text.
@@ -252,27 +228,29 @@ pub(super) fn text_of<'a>(part: &'a Value, kinds: &[&str]) -> Option<&'a str> {
 }
 
 /// A function tool of a chat completion, from a tool whose fields have other names.
-pub(super) fn function(tool: &Value, fields: &[(&str, &str)]) -> Option<Value> {
-    let tool = tool.as_object()?;
+pub(super) fn function(mut tool: Value, fields: &[(&str, &str)]) -> Option<Value> {
+    let tool = tool.as_object_mut()?;
     let mut function = Map::new();
     for (theirs, ours) in fields
         .iter()
         .chain(&[("strict", "strict"), ("defer_loading", "defer_loading")])
     {
-        if let Some(value) = tool.get(*theirs) {
-            function.insert((*ours).to_string(), value.clone());
+        if let Some(value) = tool.get_mut(*theirs) {
+            function.insert((*ours).to_string(), value.take());
         }
     }
-    Some(json!({"type": "function", "function": function}))
+    let mut tool = json!({"type": "function"});
+    tool["function"] = function.into();
+    Some(tool)
 }
 
 /// Adds the tools to a chat, and whether the model may call a tool.
-pub(super) fn add_tools(chat: &mut Value, tools: Vec<Value>, choice_is_none: bool) {
-    if !tools.is_empty() {
-        chat["tools"] = json!(tools);
+pub(super) fn add_tools(chat: &mut FullChat, tools: Parts, choice_is_none: bool) {
+    if !tools.0.is_empty() {
+        chat.tools = Some(tools);
     }
     if choice_is_none {
-        chat["tool_choice"] = json!("none");
+        chat.set("tool_choice", "none");
     }
 }
 
@@ -282,6 +260,8 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::body::chat::converted;
+    use crate::body::vllm::chat_of_responses;
 
     #[test]
     fn references_to_tools_follow_the_release() {
@@ -296,9 +276,8 @@ mod tests {
                 release,
                 ..ChatSettings::default()
             });
-            let mut chat = from_messages(body.as_object().unwrap())?;
-            for_releases(&mut chat, || body.as_object().cloned(), &Vec::from_iter(engines))?;
-            Some(chat)
+            let engines = Vec::from_iter(engines);
+            Some(converted(&body, |source| chat_of(source, &engines))).filter(Value::is_object)
         };
         let tool = |content| json!({"role": "tool", "tool_call_id": "t", "content": content});
         let (old, new) = (Some([0, 33, 0]), Some([0, 34, 0]));
@@ -309,11 +288,13 @@ mod tests {
         assert_eq!(chat(&[new]), Some(json!({"messages": [tool(json!([name, text]))]})));
         assert_eq!(chat(&[old, new]), None);
     }
-    use crate::body::vllm::responses::from_responses;
+
+    fn from_messages(body: &Value) -> Value {
+        converted(body, |source| chat_of(source, &[]))
+    }
 
     fn check(body: Value, want: Value) {
-        let got = convert(body.as_object().unwrap(), &mut References::default());
-        assert_eq!(got.unwrap_or_default(), want, "{body}");
+        assert_eq!(from_messages(&body), want, "{body}");
     }
 
     #[test]
@@ -349,7 +330,7 @@ mod tests {
     #[test]
     fn schema_without_a_type_is_an_object() {
         let body = json!({"messages": [], "tools": [{"name": "f", "input_schema": {"title": "t"}}]});
-        let chat = from_messages(body.as_object().unwrap()).unwrap();
+        let chat = from_messages(&body);
         assert_eq!(
             chat["tools"][0]["function"]["parameters"].to_string(),
             r#"{"title":"t","type":"object"}"#
@@ -362,19 +343,23 @@ mod tests {
         let later = json!({"role": "system", "content": [{"type": "text", "text": "x-anthropic-billing-header: 1"},
             {"type": "text", "text": " Now in French."}]});
         let body = json!({"system": "Be brief.", "messages": [user, later, user]});
-        let mut chat = from_messages(body.as_object().unwrap()).unwrap();
+        let chat = from_messages(&body);
         let system = |text: &str| json!({"role": "system", "content": text});
         assert_eq!(
             chat["messages"],
             json!([system("Be brief."), user, system(" Now in French."), user])
         );
-        assert!(has_later_system(&chat));
-        merge_system(&mut chat);
+        let chat = converted(&body, |source| {
+            let mut chat = chat_of(source, &[])?;
+            assert!(has_later_system(&chat));
+            merge_system(source, &mut chat);
+            assert!(!has_later_system(&chat));
+            Some(chat)
+        });
         assert_eq!(
             chat["messages"],
             json!([system("Be brief. Now in French."), user, user])
         );
-        assert!(!has_later_system(&chat));
     }
 
     fn children(value: &mut Value) -> Vec<&mut Value> {
@@ -413,28 +398,24 @@ mod tests {
                 {"type": "function_call", "call_id": "c", "name": "f", "arguments": "{}"},
                 {"type": "function_call_output", "call_id": "c", "output": "7"}]});
         let mut random = SmallRng::seed_from_u64(3);
-        let mut converted = 0;
+        let mut chats = 0;
         for _ in 0..20_000 {
             for (convert, body, other) in [
-                (
-                    from_messages as fn(&Map<String, Value>) -> Option<Value>,
-                    &messages,
-                    &responses,
-                ),
-                (from_responses, &responses, &messages),
+                (from_messages as fn(&Value) -> Value, &messages, &responses),
+                (|body| converted(body, chat_of_responses), &responses, &messages),
             ] {
                 let mut body = body.clone();
                 for _ in 0..random.random_range(1..4) {
                     damage(&mut body, other, &mut random);
                 }
-                let Some(chat) = body.as_object().and_then(convert) else {
+                let Some(chat) = body.is_object().then(|| convert(&body)).filter(Value::is_object) else {
                     continue;
                 };
-                converted += 1;
+                chats += 1;
                 let messages = chat["messages"].as_array().unwrap();
                 assert!(messages.iter().all(|message| message["role"].is_string()), "{body}");
             }
         }
-        assert!(converted > 1_000, "{converted}");
+        assert!(chats > 1_000, "{chats}");
     }
 }

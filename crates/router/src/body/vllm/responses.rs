@@ -1,68 +1,109 @@
-//! Converts bodies of `/v1/responses` to chat completion bodies, as [`super::convert`] does for `/v1/messages`.
+//! Converts bodies of `/v1/responses` to chat completion bodies, as [`super::messages`] does for `/v1/messages`.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::messages::{add_tools, function, text_of};
+use super::messages::{add_tools, function, system_message, text_of};
+use crate::body::chat::FullChat;
+use crate::body::part::{Part, Parts, Role};
+use crate::body::source::{Source, Step};
 
-/// The chat of a body of `/v1/responses`. `None` if the request continues an earlier response, which only the engine
-/// knows.
-pub(super) fn from_responses(body: &Map<String, Value>) -> Option<Value> {
-    let is_set = |key: &str| body.get(key).is_some_and(|value| !value.is_null());
-    if ["previous_response_id", "previous_input_messages", "prompt"]
-        .into_iter()
-        .any(is_set)
-    {
-        return None;
-    }
-    let messages = messages_of(body, push_item)?;
-    let mut chat = json!({"messages": messages});
-    let mut kwargs = body.get("chat_template_kwargs").cloned().unwrap_or_else(|| json!({}));
-    if let Some(effort) = body.get("reasoning").and_then(|reasoning| reasoning["effort"].as_str()) {
-        chat["reasoning_effort"] = json!(effort);
+/// The fields of a tool, with their names in a chat completion.
+const TOOL_FIELDS: [(&str, &str); 3] = [
+    ("name", "name"),
+    ("description", "description"),
+    ("parameters", "parameters"),
+];
+
+/// The chat of a body of `/v1/responses`.
+pub(crate) fn chat_of(source: &Source<'_>) -> Option<FullChat> {
+    let step = source.message_step("vllm responses", ());
+    let messages = messages_of(source, &step, |item| Some(vec![message_of(&item)?]))?;
+    let messages = source
+        .message_step("vllm answer", ())
+        .combine_runs(messages, are_answers, joined);
+    let mut chat = FullChat {
+        messages,
+        ..FullChat::default()
+    };
+
+    let mut kwargs = source.body.value("chat_template_kwargs");
+    if let Some(effort) = source.body.value("reasoning")["effort"].as_str() {
+        chat.set("reasoning_effort", effort);
+        if kwargs.is_null() {
+            kwargs = json!({});
+        }
         let kwargs = kwargs.as_object_mut()?;
         kwargs.entry("enable_thinking").or_insert(json!(effort != "none"));
     }
     if kwargs.as_object().is_some_and(|kwargs| !kwargs.is_empty()) {
-        chat["chat_template_kwargs"] = kwargs;
+        chat.set("chat_template_kwargs", kwargs);
     }
-    let tools = body.get("tools").and_then(Value::as_array).into_iter().flatten();
-    let tools: Option<Vec<Value>> = tools
-        .map(|tool| {
-            let fields = [
-                ("name", "name"),
-                ("description", "description"),
-                ("parameters", "parameters"),
-            ];
+
+    let tools = source
+        .tool_step("vllm responses", ())
+        .convert_all(source.tools()?, |tool| {
             // Built-in tools are rendered differently by each model.
-            (tool["type"] == "function").then(|| function(tool, &fields)).flatten()
-        })
-        .collect();
-    let none = body.get("tool_choice").is_some_and(|choice| choice == "none");
-    add_tools(&mut chat, tools?, none);
+            if tool["type"] != "function" {
+                return None;
+            }
+            Some(vec![function(tool, &TOOL_FIELDS)?])
+        })?;
+    add_tools(&mut chat, tools, source.body.value("tool_choice") == "none");
     Some(chat)
 }
 
-/// The messages of `instructions` and `input`. `push_item` adds what an engine makes of an item.
-pub(crate) fn messages_of(
-    body: &Map<String, Value>,
-    push_item: impl Fn(&mut Vec<Value>, &Value) -> Option<()>,
-) -> Option<Vec<Value>> {
-    let mut messages = Vec::new();
-    if let Some(instructions) = body.get("instructions").and_then(Value::as_str)
-        && !instructions.is_empty()
-    {
-        messages.push(json!({"role": "system", "content": instructions}));
+/// The messages of `instructions` and `input`. `convert` gives what an engine makes of an item on its own. `None` also if the
+/// request continues something that only the engine has.
+pub(in crate::body) fn messages_of(
+    source: &Source<'_>,
+    step: &Step<'_>,
+    convert: impl Fn(Value) -> Option<Vec<Value>>,
+) -> Option<Parts> {
+    let stored = ["previous_response_id", "previous_input_messages", "prompt"];
+    if stored.into_iter().any(|key| source.body.raw(key).is_some()) {
+        return None;
     }
-    match body.get("input")? {
-        Value::String(text) => messages.push(json!({"role": "user", "content": text})),
-        Value::Array(items) => {
-            for item in items {
-                push_item(&mut messages, item)?;
+
+    let as_system = |text: Value| Some(system_message(text.as_str().unwrap_or_default()));
+    let instructions = source.message_step("instructions", ());
+    let mut messages = instructions.convert_all(source.body.raw("instructions"), as_system)?;
+    let input = match source.conversation("input") {
+        Some(items) => step.convert_all(items, convert),
+        None => {
+            let as_user = |text: Value| Some(vec![json!({"role": "user", "content": text.as_str()?})]);
+            let step = source.message_step("input text", ());
+            step.convert_all([source.body.raw("input")?], as_user)
+        }
+    };
+    messages.0.extend(input?.0);
+    Some(messages)
+}
+
+/// Whether both messages are the assistant's. Engines may join such neighbours.
+pub(in crate::body) fn are_answers(first: &Part, second: &Part) -> bool {
+    first.role == Role::Assistant && second.role == Role::Assistant
+}
+
+/// Joins consecutive messages of the assistant, each with one member besides the role. Tool calls belong to the preceding
+/// message. A text or reasoning does unless that message has one already.
+fn joined(messages: Vec<Value>) -> Vec<Value> {
+    let mut joined: Vec<Value> = Vec::new();
+    let members = messages.into_iter().filter_map(|message| match message {
+        Value::Object(members) => members.into_iter().next_back(),
+        _ => None,
+    });
+    for (name, value) in members {
+        match (joined.last_mut().map(|last| &mut last[&name]), value) {
+            (Some(free @ Value::Null), value) => *free = value,
+            (Some(Value::Array(calls)), Value::Array(more)) => calls.extend(more),
+            (Some(_) | None, value) => {
+                let mut message = json!({"role": "assistant"});
+                message[&name] = value;
+                joined.push(message);
             }
         }
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
     }
-    Some(messages)
+    joined
 }
 
 /// The parts of a chat's message. `None` unless all are texts.
@@ -71,11 +112,10 @@ fn input_parts(parts: &[Value]) -> Option<Value> {
     parts.iter().map(part).collect()
 }
 
-/// Adds the message for an input item. Tool calls belong to the preceding assistant message.
-pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
+/// The message for an input item on its own.
+pub(super) fn message_of(item: &Value) -> Option<Value> {
     let kind = item.get("type").map_or(Some("message"), Value::as_str)?;
-    let assistant = messages.last_mut().filter(|last| last["role"] == "assistant");
-    match kind {
+    Some(match kind {
         "message" => {
             // An incomplete message would be continued.
             if item.get("status").is_some_and(|status| status != "completed") {
@@ -90,10 +130,7 @@ pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
                 Value::Array(parts) => input_parts(parts)?,
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
             };
-            match assistant {
-                Some(last) if role == "assistant" && last.get("content").is_none() => last["content"] = content,
-                Some(_) | None => messages.push(json!({"role": role, "content": content})),
-            }
+            json!({"role": role, "content": content})
         }
         "function_call" if item.get("namespace").is_none_or(Value::is_null) => {
             let call = json!({
@@ -101,13 +138,7 @@ pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
                 "type": "function",
                 "function": {"name": item["name"], "arguments": item["arguments"]},
             });
-            match assistant {
-                Some(last) => match last.get_mut("tool_calls").and_then(Value::as_array_mut) {
-                    Some(calls) => calls.push(call),
-                    None => last["tool_calls"] = json!([call]),
-                },
-                None => messages.push(json!({"role": "assistant", "tool_calls": [call]})),
-            }
+            json!({"role": "assistant", "tool_calls": [call]})
         }
         "reasoning" => {
             let is_set = |name: &str| item.get(name).is_some_and(|value| !value.is_null());
@@ -120,30 +151,38 @@ pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
                 Some(part) => part["text"].as_str()?,
                 None => "",
             };
-            match assistant {
-                Some(last) if last.get("reasoning").is_none() => last["reasoning"] = json!(text),
-                Some(_) | None => messages.push(json!({"role": "assistant", "reasoning": text})),
-            }
+            json!({"role": "assistant", "reasoning": text})
         }
         "function_call_output" => {
             let output = match &item["output"] {
                 Value::Array(parts) => input_parts(parts)?,
                 other => other.as_str()?.into(),
             };
-            messages.push(json!({"role": "tool", "content": output, "tool_call_id": item["call_id"]}));
+            json!({"role": "tool", "content": output, "tool_call_id": item["call_id"]})
         }
         _ => return None,
-    }
-    Some(())
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::body::chat::converted;
 
     fn check(body: Value, want: Value) {
-        let got = from_responses(body.as_object().unwrap());
-        assert_eq!(got.unwrap_or_default(), want, "{body}");
+        assert_eq!(converted(&body, chat_of), want, "{body}");
+    }
+
+    #[test]
+    fn second_text_of_the_assistant_begins_a_message() {
+        let say = |text| json!({"role": "assistant", "content": text});
+        let call = |id| json!({"type": "function_call", "call_id": id, "name": "f", "arguments": ""});
+        let made = |id| json!({"id": id, "type": "function", "function": {"name": "f", "arguments": ""}});
+        check(
+            json!({"input": [call("1"), say("a"), call("2"), say("b"), call("3")]}),
+            json!({"messages": [{"role": "assistant", "tool_calls": [made("1"), made("2")], "content": "a"},
+                {"role": "assistant", "content": "b", "tool_calls": [made("3")]}]}),
+        );
     }
 
     #[test]

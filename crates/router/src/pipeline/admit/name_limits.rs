@@ -3,7 +3,7 @@
 use http::HeaderMap;
 use serde_json::Value;
 
-use crate::body::ScannedBody;
+use crate::body::{ScannedBody, tree};
 use crate::error::ApiError;
 
 /// Longest name in bytes: twice the longest name of a model that engines may list.
@@ -49,7 +49,7 @@ pub(crate) fn check(headers: &HeaderMap, body: &ScannedBody) -> Result<(), ApiEr
     for member in body.members() {
         if member.value.len() > NAME_BYTES_MAX
             && let Some(key) = MEMBERS.into_iter().find(|key| *key == member.key)
-            && serde_json::from_slice(&body.strict()[member.value]).is_ok_and(|value| has_long_name(&value))
+            && tree(&body.strict()[member.value]).is_some_and(|value| has_long_name(&value))
         {
             return Err(too_long(key).at(key));
         }

@@ -3,22 +3,21 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use cairn_facts::{ChatKind, ChatSettings};
+use cairn_facts::ChatKind;
 use cairn_misses::Outline;
-use cairn_tokens::{ChatRules, ModelTokens};
+use cairn_tokens::ModelTokens;
 use serde_json::{Map, Value};
 use tracing::Instrument;
 
 use crate::api::{Conversation, Endpoint};
-use crate::body::{Chat, Content, Fields, PromptInput, ScannedBody, sglang};
-use crate::body::{earlier_turn, for_releases, has_later_system, merge_system, outline, parse_object};
+use crate::body::{Chat, Content, Fields, FullChat, PromptInput, ScannedBody, Source, earlier_turn};
 use crate::error::ApiError;
-use crate::fleet::chat_rules::or_default;
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
+use crate::tokenize::conversion::Converters;
 use crate::tokenize::from_engine::Original;
 use crate::tokenize::pools::{Tokenizers, kind_of};
-use crate::tokenize::{Degraded, EncodeInput, Tokens, chat_kind, start_of};
+use crate::tokenize::{Degraded, EncodeInput, Job, Tokens, chat_kind, start_of};
 
 /// Number of tokens at the end of an earlier turn's prompt that later prompts may lack: the start of the answer.
 const ANSWER_START_TOKENS: usize = 8;
@@ -44,42 +43,35 @@ pub(super) struct Reader<'a> {
     pub body: &'a ScannedBody,
     /// The name of the request's tenant.
     pub tenant: Option<&'a str>,
-    /// Whether the request will probably wait, and so can leave the I/O thread to others.
-    pub has_backlog: bool,
+    pub job: Job,
 }
 
 impl Reader<'_> {
     /// Tokenizes the prompts. Also returns the text if `needs_text` is set. Token ids from the client are used
     /// unchanged, and the input of embeddings isn't read.
-    pub(super) async fn tokenize(
-        &self,
-        fields: &mut Fields<'_>,
-        max_model_len: Option<u32>,
-        needs_text: bool,
-    ) -> Result<Prompts, ApiError> {
+    pub(super) async fn tokenize(&self, fields: &mut Fields<'_>, needs_text: bool) -> Result<Prompts, ApiError> {
         let span = tracing::info_span!(
             "tokenize",
             tokens = tracing::field::Empty,
             degraded = tracing::field::Empty
         );
         let started = Instant::now();
-        let had_inline_system = outline::has_inline_system(fields.chat.as_ref(), self.endpoint);
-        let mut chat = fields.chat.take();
-        if let Some(thinking) = fields.thinking
-            && self.pool.chat_rules.reads_thinking()
-        {
-            chat = chat.map(|chat| chat.with_thinking(thinking));
-        }
-        let chat = chat.map(|chat| self.convert(chat, || parse_object(self.body.strict())));
-        let outline = outline::of(chat.as_ref(), self.endpoint, had_inline_system);
+        let mut outline = None;
         let mut text = None;
         let mut count = 1;
-        let input = match (chat, fields.prompt) {
-            (Some(Chat::Plain(turns)), _) => Some(EncodeInput::PlainChat(turns)),
-            (Some(Chat::Full(chat)), _) => Some(EncodeInput::Chat(chat)),
-            (Some(Chat::Unknown(conversation)), _) => {
-                text = needs_text.then(|| start_of(&conversation).to_owned());
-                None
+        let has_thinking = || self.pool.chat_rules.reads_thinking() && self.body.raw("thinking").is_some();
+        let input = match (fields.chat.take(), fields.prompt) {
+            (Some(Chat::Plain(turns)), _) if !has_thinking() => {
+                outline = Some(Arc::new(turns.outline()));
+                Some(EncodeInput::PlainChat(turns))
+            }
+            (Some(Chat::Plain(_) | Chat::Full), _) => {
+                let chat = self.chat(usize::MAX);
+                outline = chat.as_ref().map(|chat| Arc::new(chat.outline()));
+                if chat.is_none() && needs_text {
+                    text = Some(self.text_of_unknown_chat());
+                }
+                chat.map(|chat| EncodeInput::Chat(Box::new(chat)))
             }
             (None, Some(prompt)) => match PromptInput::parse(prompt)? {
                 PromptInput::Texts(texts) => {
@@ -110,9 +102,7 @@ impl Reader<'_> {
         if let Some(input) = input.map(Arc::new) {
             text = needs_text.then(|| input.text());
 
-            let encoding =
-                self.tokenizers
-                    .encode(self.pool, &input, original.as_ref(), max_model_len, self.has_backlog);
+            let encoding = self.tokenizers.encode(self.pool, &input, original.as_ref(), self.job);
             tokens = encoding.instrument(span.clone()).await?;
         }
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
@@ -131,8 +121,7 @@ impl Reader<'_> {
             Some(_) => !tokens.prompts.is_empty() && self.tokenizers.doubts(self.pool, kind),
         };
         if is_doubted {
-            let body = parse_object(self.body.strict()).unwrap_or_default();
-            tokens.distrust(&self.content_of(&body));
+            tokens.distrust(&self.content_of(&Content::members(self.body)));
         }
         // Engines count the prompts of these requests in several ways, or have read other values.
         tokens
@@ -154,18 +143,22 @@ impl Reader<'_> {
     /// Adds what can be known of a prompt whose tokens are missing or incomplete. `unconverted` is a body that only an engine can
     /// make a chat of.
     async fn complete(&self, mut tokens: Tokens, unconverted: Option<Original>) -> Tokens {
-        let body = parse_object(self.body.strict()).unwrap_or_default();
+        let body = Content::members(self.body);
         let content = self.content_of(&body);
+        let earlier_items = earlier_turn(self.endpoint, &body);
+        drop(body);
+
         if let Some(original) = unconverted
             && content.first_item.is_none()
-            && let Some(rendered) = self.tokenizers.render(self.pool, &original).await
+            && let Some(rendered) = self.tokenizers.render(self.pool, &original, self.job.scope).await
         {
             return rendered;
         }
         let mut known_bytes = None;
         if tokens.prompts.is_empty()
             && tokens.degraded != Some(Degraded::Budget)
-            && let Some((ids, bytes)) = self.earlier_ids(body).await
+            && let Some(items) = earlier_items
+            && let Some((ids, bytes)) = self.earlier_ids(items).await
         {
             (tokens.prompts, known_bytes) = (vec![ids], Some(bytes));
         }
@@ -177,14 +170,16 @@ impl Reader<'_> {
         Content::of(body, self.tenant, self.pool.block_size.tokens())
     }
 
-    /// The ids of the conversation's last turn that can be rendered, and the length of that turn's content in bytes.
-    async fn earlier_ids(&self, mut body: Map<String, Value>) -> Option<(Vec<u32>, usize)> {
-        let chat = earlier_turn(self.endpoint, &mut body)?;
-        let Chat::Full(chat) = self.convert(Chat::Full(chat), || Some(body)) else {
-            return None;
+    /// The ids of the turn with the first `items` of the conversation, and the length of that turn's content in bytes.
+    async fn earlier_ids(&self, items: usize) -> Option<(Vec<u32>, usize)> {
+        let mut chat = self.chat(items)?;
+        chat.options.shift_remove("continue_final_message");
+        let input = Arc::new(EncodeInput::Chat(Box::new(chat)));
+        let job = Job {
+            tokens_max: None,
+            ..self.job
         };
-        let input = Arc::new(EncodeInput::Chat(chat));
-        let encoding = self.tokenizers.encode(self.pool, &input, None, None, self.has_backlog);
+        let encoding = self.tokenizers.encode(self.pool, &input, None, job);
         let mut tokens = encoding.await.ok()?;
         let mut ids = tokens.prompts.pop()?;
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
@@ -195,86 +190,40 @@ impl Reader<'_> {
         Some((ids, input.byte_len()))
     }
 
-    fn convert(&self, chat: Chat, body: impl FnOnce() -> Option<Map<String, Value>>) -> Chat {
-        chat_for(self.tokenizers, self.pool, self.endpoint, body, chat)
+    /// The chat that the pool's engines derive from the first `items` of the conversation. `None` if only they can render it.
+    fn chat(&self, items: usize) -> Option<FullChat> {
+        let tokens = self.tokenizers.of(self.pool).get();
+        let converters = Converters {
+            kind: chat_kind(&self.pool.engine_types),
+            settings: &self.pool.chat_settings,
+            rules: self.pool.chat_rules,
+            tokens: tokens.as_deref(),
+        };
+        converters.chat(self.endpoint, &self.source(&converters).up_to(items))
     }
-}
 
-/// The chat that the pool's engines derive from a request's body. Engine types convert `/v1/messages` and
-/// `/v1/responses` in different ways.
-fn chat_for(
-    tokenizers: &Tokenizers,
-    pool: &Pool,
-    endpoint: Endpoint,
-    body: impl FnOnce() -> Option<Map<String, Value>>,
-    chat: Chat,
-) -> Chat {
-    let Chat::Full(mut full) = chat else { return chat };
-    let Some(conversation) = endpoint.api().prompt.conversation() else {
-        return Chat::Full(full);
-    };
-    let is_responses = match conversation {
-        Conversation::Responses => true,
-        Conversation::Messages => false,
-    };
-
-    // For `/v1/responses`, both engines have further rules for models with the Harmony format.
-    let tokens = tokenizers.of(pool).get();
-    let known = !is_responses || !tokens.as_ref().is_some_and(|tokens| tokens.is_harmony_model());
-    let tokens = tokens.as_deref();
-    let converted = match chat_kind(&pool.engine_types) {
-        _ if !known => None,
-        Some(ChatKind::Vllm) if is_responses => {
-            // Here vLLM adds the special tokens again that the chat template has already added.
-            full["add_special_tokens"] = true.into();
-            return Chat::Full(full);
-        }
-        Some(ChatKind::Vllm) => {
-            if for_releases(&mut full, body, &pool.chat_settings).is_none() {
-                return Chat::Unknown(EncodeInput::Chat(full).text());
-            }
-            if full["reasoning_effort"] == "none"
-                && let Some(tokens) = tokens
-            {
-                full["reasoning_effort"] = tokens.effort_without_thinking().into();
-            }
-            let keeps_later_system = if has_later_system(&full) {
-                keeps_later_system(tokens, ChatRules::Vllm)
-            } else {
-                Some(true)
-            };
-            if keeps_later_system == Some(false) {
-                merge_system(&mut full);
-            }
-            if keeps_later_system.is_some() {
-                return Chat::Full(full);
-            }
-            None
-        }
-        Some(ChatKind::Sglang) => body().and_then(|body| {
-            let converters = or_default(&pool.chat_settings).map(|settings| sglang_converter(settings, tokens));
-            sglang::chat_of(conversation, &body, &Vec::from_iter(converters))
-        }),
-        None => None,
-    };
-    converted.map_or_else(|| Chat::Unknown(EncodeInput::Chat(full).text()), Chat::Full)
-}
-
-/// How an SGLang engine with these settings converts bodies.
-fn sglang_converter(settings: ChatSettings, tokens: Option<&ModelTokens>) -> sglang::Converter {
-    let release = sglang::Release::of(&settings);
-    let of_template = || keeps_later_system(tokens, ChatRules::Sglang(release.chat_rules()));
-    sglang::Converter {
-        release,
-        reasoning_parser: settings.reasoning_parser,
-        keeps_later_system: settings.supports_inline_system.or_else(of_template),
-        reads_reasoning: tokens.and_then(|tokens| tokens.reads_reasoning().ok()),
+    fn source(&self, converters: &Converters<'_>) -> Source<'_> {
+        // A part keeps one form for a template, so other templates and rules get parts of their own.
+        let rendering = (converters.tokens.map(ModelTokens::fingerprint), converters.rules);
+        Source::new(self.body, &self.tokenizers.parts, self.job.scope.then_value(&rendering))
     }
-}
 
-/// Whether engines leave system messages in the middle of a conversation in place. `None` without the chat template.
-fn keeps_later_system(tokens: Option<&ModelTokens>, rules: ChatRules) -> Option<bool> {
-    tokens?.keeps_later_system(rules).ok()
+    /// The text that policies read of a chat that only the pool's engines can render: that of vLLM's form if there is one, and
+    /// else the JSON text.
+    fn text_of_unknown_chat(&self) -> String {
+        let converters = Converters {
+            kind: Some(ChatKind::Vllm),
+            settings: &[],
+            rules: self.pool.chat_rules,
+            tokens: None,
+        };
+        if let Some(chat) = converters.chat(self.endpoint, &self.source(&converters)) {
+            return EncodeInput::Chat(Box::new(chat)).text();
+        }
+        let conversation = self.endpoint.api().prompt.conversation();
+        let json = self.body.raw(conversation.map_or("messages", Conversation::member));
+        start_of(&String::from_utf8_lossy(json.unwrap_or_default())).to_owned()
+    }
 }
 
 /// The part of a prompt that the engine keeps if the client requested truncation.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cairn_routing::Micros;
+use cairn_tokens::Digest;
 use http::{HeaderMap, HeaderName};
 
 use super::hints::{affinity, session};
@@ -26,7 +27,7 @@ use crate::pipeline::choose::policies;
 use crate::pipeline::queue::claim::needs_gpu;
 use crate::pipeline::track::journal::Journal;
 use crate::pipeline::trials::participant::Participant;
-use crate::tokenize::too_long;
+use crate::tokenize::{Job, too_long};
 
 /// Selects the policy of a request, if the configuration allows that.
 static POLICY_HEADER: HeaderName = HeaderName::from_static("x-cairn-policy");
@@ -161,15 +162,9 @@ impl Preparer {
             let threads = self.tokenizers.concurrency(pool);
             turn = Box::pin(self.shares.tokenizer_turn(reading.party, pool.variant, threads)).await?;
         }
-        let reader = Reader {
-            has_backlog,
-            tokenizers: &self.tokenizers,
-            metrics: &self.metrics,
-            pool,
-            endpoint: parsed.endpoint,
-            body: reading.body,
-            tenant: parsed.tenant.as_ref().map(|tenant| tenant.name.as_str()),
-        };
+        let has_prompt = fields.chat.is_some() || fields.prompt.is_some();
+        let reading_bytes = if has_prompt { reading.body.reading_bytes() } else { 0 };
+        let _memory = self.reading_memory.take(reading_bytes).await;
         let max = target.max_model_len();
         if let Some(ids) = fields.chat_ids
             && pool.all_can(|dialect| dialect.accepts.chat_ids)
@@ -177,13 +172,26 @@ impl Preparer {
             (fields.chat, fields.prompt) = (None, Some(ids));
         }
         let truncates = fields.truncates || pool.truncates;
-        let limit = if truncates { None } else { max };
+        let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
+        let reader = Reader {
+            tokenizers: &self.tokenizers,
+            metrics: &self.metrics,
+            pool,
+            endpoint: parsed.endpoint,
+            body: reading.body,
+            tenant,
+            job: Job {
+                scope: scope_of(tenant, &parsed.salt),
+                tokens_max: if truncates { None } else { max },
+                can_wait: has_backlog,
+            },
+        };
         let Prompts {
             tokens,
             text,
             count,
             outline,
-        } = reader.tokenize(fields, limit, needs_text).await?;
+        } = reader.tokenize(fields, needs_text).await?;
         drop(turn);
         let is_doubtful = tokens.is_doubted;
         if let Some(max) = max
@@ -257,6 +265,12 @@ impl Parsed {
     }
 }
 
+/// Whose cached messages and token ids a request may use. A hit shortens the TTFT, so like an engine's cache, the router's keeps
+/// tenants and salts apart.
+fn scope_of(tenant: Option<&str>, salt: &str) -> Digest {
+    Digest::default().then_value(&(tenant, salt))
+}
+
 /// Whether a prompt and its longest output leave no token of the context. Only the engine knows whether it shortens the output instead.
 fn exceeds_context(request: &RoutingRequest, target: &Target<'_>) -> bool {
     let further = request.more_prompts.iter().map(|(_, tokens)| *tokens);
@@ -270,5 +284,24 @@ fn selected_policy(config: &Config, headers: &HeaderMap) -> Result<Option<&'stat
     match headers.get(&POLICY_HEADER) {
         Some(value) if config.allow_policy_header => policy_by_name(value.to_str().unwrap_or_default()).map(Some),
         Some(_) | None => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenants_and_salts_have_scopes_of_their_own() {
+        let senders = [
+            (None, ""),
+            (None, "a"),
+            (Some("a"), ""),
+            (Some("a"), "a"),
+            (Some("aa"), ""),
+            (Some(""), ""),
+        ];
+        let scopes = senders.map(|(tenant, salt)| scope_of(tenant, salt));
+        assert_eq!(std::collections::HashSet::from(scopes).len(), senders.len());
     }
 }

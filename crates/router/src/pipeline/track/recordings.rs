@@ -10,7 +10,7 @@ use cairn_facts::Settings;
 use cairn_index::{SyncState, WorkerOverlap};
 use cairn_routing::{Choice, KeySource};
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::body::ScannedBody;
@@ -336,11 +336,13 @@ const POOLED_INPUTS: [&str; 10] = [
 
 /// The number of inputs in the body of an embedding, classification, rerank or score; 0 for other bodies.
 fn pooled_inputs(body: &ScannedBody) -> u32 {
-    let count = |key| match body.value(key) {
-        Value::Null => None,
-        // A list of numbers is one input of token ids.
-        Value::Array(inputs) if !inputs.first().is_some_and(Value::is_number) => u32::try_from(inputs.len()).ok(),
-        _ => Some(1),
+    let count = |key| {
+        let raw = body.raw(key)?;
+        match raw.strip_prefix(b"[").map(<[u8]>::trim_ascii_start) {
+            // A list of numbers is one input of token ids.
+            None | Some([b'-' | b'0'..=b'9', ..]) => Some(1),
+            Some(_) => u32::try_from(serde_json::from_slice::<Vec<IgnoredAny>>(raw).ok()?.len()).ok(),
+        }
     };
     POOLED_INPUTS.into_iter().find_map(count).unwrap_or(0)
 }

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use serde_json::Value;
 
 use crate::api::Endpoint;
-use crate::body::{ScannedBody, has_item, lax, parse_object};
+use crate::body::{ScannedBody, has_item, lax, tree};
 use crate::metrics::interruption::Interruption;
 
 /// The default `max_tokens` of a text completion.
@@ -50,7 +51,7 @@ impl Options {
             let value = &text[Range::clone(last.get(key)?)];
             (!matches!(value, b"null" | b"[]" | b"{}")).then_some(value)
         };
-        let value = |key| raw(key).map_or(Value::Null, |raw| serde_json::from_slice(raw).unwrap_or_default());
+        let value = |key| raw(key).and_then(tree).unwrap_or_default();
         let count = |key| usize::try_from(lax::integer(raw(key)?)?).ok();
         let is_greedy = raw("temperature").and_then(lax::integer) == Some(0);
         for member in members.iter().filter(|member| *last[&*member.key] == member.value) {
@@ -112,11 +113,11 @@ impl Options {
     }
 }
 
-/// Whether a chat has an image or another part that isn't text. Parses the whole body.
-pub(super) fn has_media(body: &[u8]) -> bool {
-    let object = parse_object(body).unwrap_or_default();
-    let messages = object.get("messages").and_then(Value::as_array);
-    messages.into_iter().flatten().any(has_item)
+/// Whether a chat has an image or another part that isn't text. Parses all messages, one at a time.
+pub(super) fn has_media(body: Bytes) -> bool {
+    let Ok(body) = ScannedBody::new(body) else { return false };
+    let mut messages = body.items("messages").into_iter().flatten().filter_map(tree);
+    messages.any(|message| has_item(&message))
 }
 
 /// Whether `prompt` is a list of several texts or of several lists of ids.
@@ -183,10 +184,10 @@ mod tests {
     #[test]
     fn media_is_found_in_any_message() {
         assert!(has_media(
-            br#"{"messages":[{"content":"a"},{"content":[{"type":"image_url"}]}]}"#
+            r#"{"messages":[{"content":"a"},{"content":[{"type":"image_url"}]}]}"#.into()
         ));
         assert!(!has_media(
-            br#"{"messages":[{"content":[{"type":"text","text":"image_url"}]}]}"#
+            r#"{"messages":[{"content":[{"type":"text","text":"image_url"}]}]}"#.into()
         ));
     }
 }

@@ -195,7 +195,7 @@ impl Standby {
         proxy.chooser.exclude(&fleet, worker, failure, &mut attempts);
         // All streams of an engine end at once, and finding the cut of a long stream takes many milliseconds.
         let finding = (body.clone(), options.clone(), Arc::clone(&tokens));
-        let finding = tokio::task::spawn_blocking(move || match has_media(&finding.0) {
+        let finding = tokio::task::spawn_blocking(move || match has_media(finding.0) {
             true => Err(Interruption::Prompt),
             false => Cut::find(recording, &finding.1, &finding.2),
         });

@@ -126,8 +126,13 @@ fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut Engi
     let (salt, Some(tenant)) = preparer.tenants.salt(&head.headers, None)? else {
         return Ok(());
     };
-    // The other router reports an invalid body.
-    let body = scan(head, &request.body).unwrap_or_else(|_| ScannedBody::opaque(request.body.clone()));
+    let body = match scan(head, &request.body) {
+        Ok(body) => body,
+        // Engines can read such a body, so it must not pass with the client's names.
+        Err(error) if error.code == "too_many_values" => return Err(error),
+        // The other router reports an invalid body.
+        Err(_) => ScannedBody::opaque(request.body.clone()),
+    };
     if !may_reach_an_engine(head.uri.path(), &body) {
         return Ok(());
     }

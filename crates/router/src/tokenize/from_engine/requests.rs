@@ -6,7 +6,7 @@ use cairn_tokens::{ChatRequest, json_text};
 use serde_json::{Map, Value, json};
 
 use crate::api::{Conversation, Endpoint};
-use crate::body::parse_object;
+use crate::body::ScannedBody;
 use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
 use crate::tokenize::{EncodeInput, Kind};
@@ -61,16 +61,15 @@ impl Original {
 
     /// The body for that endpoint; `None` if the prompt depends on something that one engine has stored.
     fn question(&self, model: &str) -> Option<(&'static str, String)> {
-        let mut body = parse_object(&self.body)?;
+        let sent = ScannedBody::new(self.body.clone()).ok()?;
         let stored = ["previous_response_id", "previous_input_messages", "prompt"];
-        if stored
-            .iter()
-            .any(|key| body.get(*key).is_some_and(|value| !value.is_null()))
-        {
+        if stored.iter().any(|key| sent.raw(key).is_some()) {
             return None;
         }
-        let is_messages = self.kind == Kind::Messages;
-        body.retain(|key, _| PROMPT_MEMBERS.contains(&key.as_str()) || (is_messages && key == "max_tokens"));
+        let mut body = sent.object(&PROMPT_MEMBERS);
+        if self.kind == Kind::Messages {
+            body.extend(sent.object(&["max_tokens"]));
+        }
         body.insert("model".into(), json!(model));
         Some((self.path(), json_text(&Value::Object(body))))
     }
@@ -127,7 +126,7 @@ pub(crate) fn questions(
             let messages = turns.iter().map(|m| json!({"role": m.role, "content": m.content}));
             Map::from_iter([("messages".to_string(), messages.collect())])
         }
-        EncodeInput::Chat(chat) => chat.as_object().cloned().unwrap_or_default(),
+        EncodeInput::Chat(chat) => chat.to_body(),
     };
     let with_model = |mut chat: Map<String, Value>| {
         chat.insert("model".into(), json!(model));

@@ -1,0 +1,82 @@
+//! The fast encoder: `fastokens`, with a shortcut for tokenizers that split digits off first.
+
+use crate::Token;
+use crate::segments::Splitter;
+use fastokens::AddedTokenPolicy;
+use serde_json::Value;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Encodes the segments of one splitter.
+pub(super) struct Fast {
+    tokenizer: fastokens::Tokenizer,
+    /// Which added tokens the encoder looks for in a segment.
+    added: AddedTokenPolicy,
+    /// Whether `tokenizer` lacks the file's first step, which makes each digit a piece of its own.
+    splits_digits: bool,
+}
+
+impl Fast {
+    /// An error says why the tokenizer file has no fast encoder.
+    pub fn new(mut file: Value, splitter: &Splitter) -> Result<Self, String> {
+        let splits_digits = splitter.removes_added_tokens() && take_digit_step(&mut file);
+        let tokenizer = catch_unwind(AssertUnwindSafe(|| fastokens::Tokenizer::from_json(file)))
+            .map_err(|_| "the fast encoder panicked while it was built".to_owned())?
+            .map_err(|e| e.to_string())?;
+        Ok(Self {
+            tokenizer,
+            added: match splitter.removes_added_tokens() {
+                true => AddedTokenPolicy::None,
+                false => AddedTokenPolicy::All,
+            },
+            splits_digits,
+        })
+    }
+
+    /// Encodes a segment; `None` on failure.
+    pub fn encode(&self, segment: &str) -> Option<Vec<Token>> {
+        let encode = || match self.splits_digits {
+            true => self.encode_around_digits(segment),
+            false => self.encode_piece(segment),
+        };
+        catch_unwind(AssertUnwindSafe(encode)).ok()?
+    }
+
+    fn encode_around_digits(&self, text: &str) -> Option<Vec<Token>> {
+        let mut ids = Vec::with_capacity(text.len() / 2);
+        let mut from = 0;
+        for (at, digit) in text.match_indices(char::is_numeric) {
+            ids.extend(self.encode_piece(&text[from..at])?);
+            // The tokenizer would make the same of an ASCII digit, in ten times as long.
+            match self.tokenizer.token_to_id(digit).filter(|_| digit.is_ascii()) {
+                Some(id) => ids.push(id),
+                None => ids.extend(self.encode_piece(digit)?),
+            }
+            from = at + digit.len();
+        }
+        ids.extend(self.encode_piece(&text[from..])?);
+        Some(ids)
+    }
+
+    fn encode_piece(&self, text: &str) -> Option<Vec<Token>> {
+        self.tokenizer.encode_with_policy(text, false, self.added).ok()
+    }
+}
+
+/// Removes a first step that splits each digit off, if only GPT-2's pattern follows. SmolLM and StarCoder have such files.
+/// `fastokens` has a scanner for that pattern alone, and would otherwise run a regular expression at a tenth of the speed.
+fn take_digit_step(file: &mut Value) -> bool {
+    let Some([digits, bytes]) = file["pre_tokenizer"]["pretokenizers"].as_array().map(Vec::as_slice) else {
+        return false;
+    };
+    let has_affix = |name: &str| file["model"][name].as_str().is_some_and(|affix| !affix.is_empty());
+    let applies = file["normalizer"].is_null()
+        && digits["type"] == "Digits"
+        && digits["individual_digits"] == true
+        && bytes["type"] == "ByteLevel"
+        && bytes["add_prefix_space"] == false
+        && !has_affix("end_of_word_suffix");
+    if applies {
+        file["pre_tokenizer"] = bytes.clone();
+    }
+    applies
+}

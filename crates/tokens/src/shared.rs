@@ -1,0 +1,82 @@
+//! What the models of one process share: the tables of equal tokenizers, and the cache of encoded segments.
+
+use crate::Token;
+use crate::cache::{Cache, CacheStats};
+use crate::digest::Digest;
+use crate::encoder::Encoder;
+use crate::files::Files;
+use crate::segments::Splitter;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+/// Models that are loaded with the same value share their vocabularies and one cache.
+#[derive(Debug)]
+pub struct Shared {
+    /// By the digest of their files. Locked while one is built: equal ones are then built once, and only one file is parsed
+    /// at a time.
+    vocabularies: Mutex<HashMap<Digest, Weak<Vocabulary>>>,
+    /// The number of vocabularies that were ever built.
+    built: AtomicU64,
+    /// The ids of segments, by tenant, vocabulary and text.
+    pub(crate) segments: Cache<Box<[Token]>>,
+}
+
+/// The part of a model's tokenizer that doesn't depend on chat templates.
+#[derive(Debug)]
+pub(crate) struct Vocabulary {
+    pub encoder: Encoder,
+    pub splitter: Splitter,
+    /// Names the vocabulary in the cache. One that is built again gets a new number, and so none of the old ids.
+    pub number: u64,
+    /// Whether a sample had other ids than the reference encoder gives.
+    pub has_mismatch: AtomicBool,
+}
+
+impl Shared {
+    /// The cache of segments takes at most `cache_bytes_max`; 0 turns it off.
+    pub fn new(cache_bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            vocabularies: Mutex::default(),
+            built: AtomicU64::new(0),
+            segments: Cache::new(cache_bytes_max),
+        })
+    }
+
+    /// The counters of the cache of segments.
+    pub fn cache_stats(&self) -> CacheStats {
+        self.segments.stats()
+    }
+
+    /// The number of different vocabularies in use.
+    pub fn vocabularies(&self) -> usize {
+        let all = self.vocabularies.lock();
+        all.values().filter(|known| known.strong_count() > 0).count()
+    }
+
+    /// The vocabulary of these files. First applies the tokenizer's class to them, if `by_class` is set.
+    pub(crate) fn vocabulary(&self, files: &mut Files, by_class: bool, fast: bool) -> Result<Arc<Vocabulary>, String> {
+        let mut all = self.vocabularies.lock();
+        if by_class {
+            files.follow_class();
+        }
+        // The tokens' own `Hash` ignores their flags.
+        let options = format!("{:?}", (fast, &files.added, &files.special));
+        let key = Digest::default().then(&files.tokenizer).then(options.as_bytes());
+        if let Some(known) = all.get(&key).and_then(Weak::upgrade) {
+            return Ok(known);
+        }
+
+        let (encoder, splitter) = Encoder::new(files, fast)?;
+        let vocabulary = Arc::new(Vocabulary {
+            encoder,
+            splitter,
+            number: self.built.fetch_add(1, Ordering::Relaxed),
+            has_mismatch: AtomicBool::new(false),
+        });
+        all.retain(|_, known| known.strong_count() > 0);
+        all.insert(key, Arc::downgrade(&vocabulary));
+        Ok(vocabulary)
+    }
+}
