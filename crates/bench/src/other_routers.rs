@@ -98,7 +98,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             program_scheduling::POLICY,
         ],
         python: "python3",
-        packages: "vllm-router==0.1.17",
+        packages: "vllm-router==0.2.0",
         launch: &["vllm-router"],
         // The program has no --version.
         version: &[

@@ -9,7 +9,9 @@ mod mock;
 mod prompts;
 pub mod relay;
 mod rows;
+mod sessions;
 mod target;
+mod turns;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -56,8 +58,12 @@ pub struct RouterBenchArgs {
     quick: bool,
     /// Measure only one kind of request, given as prompt bytes, response type and number of connections, such as
     /// `32768:whole:1`. Response types: `whole`, `stream`, or `paced` (a stream with pauses, to measure the CPU per chunk).
+    /// `turns` measures only the turns of coding agents.
     #[arg(long, value_name = "BYTES:KIND:CONNECTIONS", value_parser = only)]
     only: Option<Only>,
+    /// Directory with the `tokenizer.json` for the turns of coding agents; by default the built-in tokenizer.
+    #[arg(long, value_name = "DIR")]
+    tokenizer: Option<PathBuf>,
     /// Number of requests per row; by default it depends on the kind of request.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(3..=1_000_000))]
     requests: Option<u32>,
@@ -74,6 +80,7 @@ enum Only {
         connections: usize,
     },
     Paced,
+    Turns,
 }
 
 impl RouterBenchArgs {
@@ -107,9 +114,12 @@ fn only(text: &str) -> Result<Only, String> {
     let invalid = || {
         format!(
             "`{text}` is not a kind of request; use BYTES:KIND:CONNECTIONS with 2048 or 32768, whole or stream, and 1 or 32, such as \
-             32768:whole:1; or use 2048:paced:32"
+             32768:whole:1; or use 2048:paced:32, or turns"
         )
     };
+    if text == "turns" {
+        return Ok(Only::Turns);
+    }
     let [bytes, kind, connections] = text.split(':').collect::<Vec<_>>()[..] else {
         return Err(invalid());
     };
@@ -162,6 +172,12 @@ async fn measure(
         .collect::<Result<_, _>>()?;
     let versions = others.iter().map(|other| (other.router.name, other.version.as_str()));
     extra.insert("other_versions".into(), versions.collect());
+    if args.only.is_none_or(|only| only == Only::Turns) {
+        extra.insert("turns".into(), turns::measure(args, &others).await?.into());
+    }
+    if args.only == Some(Only::Turns) {
+        return Ok(());
+    }
     let mut setup = Setup::start(args, &others, Duration::ZERO).await?;
     let seconds = if args.quick { 1 } else { 5 };
     extra.insert(
@@ -206,7 +222,7 @@ struct Setup {
 
 impl Setup {
     async fn start(args: &RouterBenchArgs, others: &[Installed], gap: Duration) -> anyhow::Result<Self> {
-        let engines = mock::Mocks::start(args.engines.into(), gap)?;
+        let engines = mock::Mocks::start(args.engines.into(), "bench", gap)?;
         let mut targets = vec![Target::cairn(&engines.urls).await?];
         if args.compare {
             targets.push(Target::relay(&engines.urls).await?);
@@ -278,7 +294,27 @@ pub async fn wait_until_serving(url: &str, within: Duration) -> anyhow::Result<(
     }
 }
 
+/// A head with the `columns`, and a line with these members of each row.
+fn table(columns: &[&str], rows: &[Value]) -> Vec<Vec<String>> {
+    let cell = |row: &Value, column: &str| row[column].to_string().trim_matches('"').to_owned();
+    let mut lines = vec![Vec::from_iter(columns.iter().map(|column| (*column).to_owned()))];
+    lines.extend(
+        rows.iter()
+            .map(|row| Vec::from_iter(columns.iter().map(|column| cell(row, column)))),
+    );
+    lines
+}
+
 fn print(report: &Value) {
+    if let Some(rows) = report["turns"].as_array() {
+        turns::print(rows);
+    }
+    for (name, version) in report["other_versions"].as_object().into_iter().flatten() {
+        output::line(format!("{name} reports the version {version}"));
+    }
+    let Some(runs) = report["runs"].as_array().filter(|runs| !runs.is_empty()) else {
+        return;
+    };
     let columns = [
         "router",
         "bytes",
@@ -294,19 +330,7 @@ fn print(report: &Value) {
         "requests_per_s",
         "errors",
     ];
-    let mut rows = vec![columns.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>()];
-    for run in report["runs"].as_array().into_iter().flatten() {
-        rows.push(
-            columns
-                .iter()
-                .map(|c| run[*c].to_string().trim_matches('"').to_owned())
-                .collect(),
-        );
-    }
-    output::table(&rows);
-    for (name, version) in report["other_versions"].as_object().into_iter().flatten() {
-        output::line(format!("{name} reports the version {version}"));
-    }
+    output::table(&table(&columns, runs));
     output::line(format!(
         "idle router: {} ms CPU per second; tokenizer: {} MB/s; calibration loop: {} ms, {} times its fastest run",
         report["idle_cpu_ms_per_s"], report["tokenised_mb_per_s"], report["calibration_ms"], report["slowdown"]

@@ -12,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::prompts::{Prompts, Sharing};
+use super::sessions::Api;
 use crate::events::Events;
 
 /// Longest wait for one response.
@@ -98,7 +99,12 @@ async fn client(address: &str, shape: Shape, requests: usize, seed: u64) -> anyh
     for _ in 0..requests {
         let body = prompts.next_body();
         let sent = Instant::now();
-        match tokio::time::timeout(RESPONSE_TIMEOUT, send(&mut connection, address, body, shape.stream)).await {
+        match tokio::time::timeout(
+            RESPONSE_TIMEOUT,
+            send(&mut connection, address, Api::Chat.path(), body, shape.stream),
+        )
+        .await
+        {
             Ok(Ok(response)) => {
                 outcome
                     .latencies_us
@@ -116,7 +122,8 @@ async fn client(address: &str, shape: Shape, requests: usize, seed: u64) -> anyh
     Ok(outcome)
 }
 
-async fn connect(address: &str) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+/// Opens a connection to `HOST:PORT`.
+pub async fn connect(address: &str) -> anyhow::Result<SendRequest<Full<Bytes>>> {
     let stream = TcpStream::connect(address)
         .await
         .with_context(|| format!("cannot connect to {address}"))?;
@@ -128,20 +135,23 @@ async fn connect(address: &str) -> anyhow::Result<SendRequest<Full<Bytes>>> {
     Ok(sender)
 }
 
-struct Response {
+/// A complete response.
+pub struct Response {
     /// Arrival of the first token of a stream, or of the last byte of any other response.
     received: Instant,
     chunks: u64,
 }
 
-async fn send(
+/// Sends one request. Fails unless the response is complete and has status 200.
+pub async fn send(
     connection: &mut SendRequest<Full<Bytes>>,
     address: &str,
+    path: &'static str,
     body: Vec<u8>,
     stream: bool,
 ) -> anyhow::Result<Response> {
     connection.ready().await?;
-    let request = Request::post(Uri::from_static("/v1/chat/completions"))
+    let request = Request::post(Uri::from_static(path))
         .header("host", address)
         .header("content-type", "application/json")
         .body(Full::new(Bytes::from(body)))?;

@@ -27,8 +27,9 @@ pub struct Mocks {
 }
 
 impl Mocks {
-    /// Starts `count` engines with a pause of `chunk_gap` between the chunks of a stream.
-    pub fn start(count: usize, chunk_gap: Duration) -> anyhow::Result<Self> {
+    /// Starts `count` engines with a pause of `chunk_gap` between the chunks of a stream. Routers take the engines' type
+    /// from the `owner` of their model.
+    pub fn start(count: usize, owner: &'static str, chunk_gap: Duration) -> anyhow::Result<Self> {
         let (started, urls) = std::sync::mpsc::channel();
         std::thread::Builder::new().name("mock-engines".into()).spawn(move || {
             let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -42,7 +43,7 @@ impl Mocks {
                         Ok(listener) => {
                             let port = listener.local_addr().map(|a| a.port()).unwrap_or_default();
                             urls.push(format!("http://127.0.0.1:{port}"));
-                            tokio::spawn(serve(listener, chunk_gap));
+                            tokio::spawn(serve(listener, owner, chunk_gap));
                         }
                         Err(error) => return drop(started.send(Err(error.into()))),
                     }
@@ -57,7 +58,7 @@ impl Mocks {
     }
 }
 
-async fn serve(listener: TcpListener, chunk_gap: Duration) {
+async fn serve(listener: TcpListener, owner: &'static str, chunk_gap: Duration) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             continue;
@@ -65,7 +66,7 @@ async fn serve(listener: TcpListener, chunk_gap: Duration) {
         // Otherwise the client's delayed TCP acknowledgement would dominate the measured time.
         let _ = stream.set_nodelay(true);
         tokio::spawn(async move {
-            let service = service_fn(move |request| respond(request, chunk_gap));
+            let service = service_fn(move |request| respond(request, owner, chunk_gap));
             // Fails if the client disconnects.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
@@ -76,7 +77,7 @@ async fn serve(listener: TcpListener, chunk_gap: Duration) {
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-async fn respond(request: Request<Incoming>, chunk_gap: Duration) -> Result<Response<Body>, Infallible> {
+async fn respond(request: Request<Incoming>, owner: &str, chunk_gap: Duration) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path().to_owned();
     let Ok(body) = request.into_body().collect().await else {
         return Ok(json_response(json!({})));
@@ -95,9 +96,10 @@ async fn respond(request: Request<Incoming>, chunk_gap: Duration) -> Result<Resp
                 json_response(completion())
             }
         }
+        "/v1/messages" | "/v1/responses" => json_response(completion()),
         "/v1/models" => {
             let model =
-                json!({"id": MODEL, "object": "model", "owned_by": "bench", "root": MODEL, "max_model_len": 131_072});
+                json!({"id": MODEL, "object": "model", "owned_by": owner, "root": MODEL, "max_model_len": 1 << 24});
             json_response(json!({"object": "list", "data": [model]}))
         }
         "/get_model_info" | "/model_info" => json_response(json!({"model_path": MODEL, "is_generation": true})),

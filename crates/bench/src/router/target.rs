@@ -1,13 +1,15 @@
 //! A router under measurement: Cairn's, with an index that has the shared prefixes, or another one.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use cairn_cli::http::{Access, request_json};
 use cairn_cli::role_process::{RoleProcess, RoleSpec};
+use http::Method;
 
 use super::cached_prefixes::CachedPrefixes;
-use super::relay;
+use super::{MODEL, relay};
 use crate::free_port;
 use crate::other_routers::{Installed, RouterProcess};
 
@@ -29,7 +31,7 @@ pub struct Target {
 enum Resources {
     Cairn {
         _processes: Vec<RoleProcess>,
-        _cached_prefixes: CachedPrefixes,
+        _cached_prefixes: Option<CachedPrefixes>,
         _dir: tempfile::TempDir,
     },
     Other {
@@ -69,7 +71,38 @@ impl Target {
             pid,
             _resources: Resources::Cairn {
                 _processes: processes,
-                _cached_prefixes: cached_prefixes,
+                _cached_prefixes: Some(cached_prefixes),
+                _dir: dir,
+            },
+        })
+    }
+
+    /// Cairn's router with a list of engines, and the tokenizer in the directory `model`.
+    pub async fn cairn_without_index(engines: &[String], model: &Path) -> anyhow::Result<Self> {
+        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let address = format!("127.0.0.1:{}", free_port()?);
+        let mut config = format!(
+            "listen = \"{address}\"\n[telemetry]\nlog = \"warn\"\n[[pool]]\nname = \"{MODEL}\"\ntokenizer = {:?}\n",
+            model.display().to_string()
+        );
+        for engine in engines {
+            config += &format!("[[engine]]\nurl = \"{engine}\"\n");
+        }
+        let process = start(dir.path(), "router", &config).await?;
+        let pid = process.pid().context("the router exited immediately")?;
+
+        let url = format!("http://{address}");
+        super::wait_until_serving(&url, START_TIMEOUT)
+            .await
+            .context("Cairn's router is not serving requests")?;
+        wait_for_tokenizer(&url).await?;
+        Ok(Self {
+            name: "cairn",
+            url,
+            pid,
+            _resources: Resources::Cairn {
+                _processes: vec![process],
+                _cached_prefixes: None,
                 _dir: dir,
             },
         })
@@ -95,6 +128,24 @@ impl Target {
             pid: process.pid,
             _resources: Resources::Other { _process: process },
         }
+    }
+}
+
+async fn wait_for_tokenizer(router: &str) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let url = format!("{router}/cairn/status");
+    loop {
+        let status = request_json(Method::GET, &url, Access::default(), Default::default()).await?;
+        let pool = &status["pools"][0];
+        if pool["tokenizer_loaded"] == true {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "the router has no tokenizer: {}",
+            pool["tokenizer"]
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
