@@ -6,17 +6,16 @@ A router also holds its waiting requests.
 import contextlib
 import itertools
 import json
-import re
 import socket
 import threading
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import client
 import pytest
 from event_socket import EventSocket, stored
+from measured_role import MeasuredRole
 from mock_engine import MockEngine, Reply, vllm_metrics
-from roles import Role, Settings
+from roles import Settings
 from testkit import cairn_binary, wait_until
 
 # Each of 200 busy engines stores 500 blocks per second, as in docs/scale.md. The log has 8 bytes for each.
@@ -50,20 +49,6 @@ class ChurningEngine:
         removed = [{"type": "BlockRemoved", "block_hashes": hashes(oldest)[::-1], "medium": "GPU"}] if oldest >= 0 else []
         self.events.publish(*removed, stored(hashes(chain), None, self.tokens, 1))
         self.http.seen.clear()
-
-
-class MeasuredRole(Role):
-    def kib(self) -> int:
-        status = Path(f"/proc/{self._process.pid}/status").read_text()
-        return int(re.findall(r"RssAnon:\s+(\d+)", status)[0])
-
-    def mib(self) -> int:
-        return self.kib() // 1024
-
-    def metric(self, name: str) -> float:
-        """The sum over all labels."""
-        page = client.get(f"http://{self.ready['ops']}/metrics").body.decode()
-        return sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (.+)$", page, re.MULTILINE)))
 
 
 @pytest.fixture

@@ -22,7 +22,8 @@ PICKER = ["picker.enabled=true", "networkPolicy.gateways[0].podSelector.matchLab
 GOOD = [
     ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 402Mi", "resources: [pods], verbs: [list, watch]}"]),
     (["index.replicas=1"], ["replicas: 1", "replicas: 2"]),
-    (["fleet.workers=1000"], ["replicas: 6", "memory: 1870Mi"]),
+    (["fleet.workers=1000"], ["replicas: 6", "memory: 2230Mi"]),
+    (["fleet.workers=1000", "fleet.tokenizers=3"], ["memory: 3014Mi"]),
     (["fleet.workers=1000", "router.replicas=4"], ["replicas: 4"]),
     (["fleet.workers=2000", "router.autoscaling.enabled=true"], ["minReplicas: 10"]),
     (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["cpu: 1000m\n              memory: 2814Mi"]),

@@ -18,8 +18,9 @@ env: []
 # true: listen at IPv6 addresses too, for clusters whose Pods have no IPv4 address. docs/connect.md#ipv6 has the engines' flags.
 ipv6: false
 
-# Memory and CPU requests follow from the size of the fleet: engine ranks, and KV blocks that each can cache.
-fleet: {workers: 64, blocksPerWorker: 100000}
+# Memory and CPU requests follow from the size of the fleet: engine ranks, KV blocks that each can cache, and different
+# tokenizers. Models with equal tokenizers, such as fine-tunes, count once.
+fleet: {workers: 64, blocksPerWorker: 100000, tokenizers: 1}
 
 # Which Pods are engines. Agents read everything else from the engines.
 engines:

@@ -125,8 +125,9 @@ requests:
   memory: {{ add 192 (mul 3 $locationsMi) (min 48 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
-  {{- /* 20 waiting requests take 1 MiB. */}}
-  memory: {{ add 512 $locationsMi (min 500 $workers) }}Mi
+  {{- /* The formula of docs/scale.md, for 64 cores, the default prompt cache and 128 MiB for bodies. 20 waiting requests take 1 MiB. */}}
+  {{- $tokenizersMi := mul .root.Values.fleet.tokenizers 392 }}
+  memory: {{ add 32 64 $tokenizersMi 256 128 $locationsMi (min 500 $workers) }}Mi
 {{- else }}
   {{- $engines := ternary 8 $workers (eq .root.Values.agent.kind "DaemonSet") }}
   cpu: {{ add 50 (mul 5 $engines) }}m
