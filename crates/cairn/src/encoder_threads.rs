@@ -1,4 +1,4 @@
-//! Keeps the fast encoder on the threads that call it (ADR 46).
+//! Keeps the fast encoder on the threads that call it (ADR 47).
 #![expect(unsafe_code, reason = "`fastokens` takes this setting only from the environment")]
 
 /// For a long text without spaces, `fastokens` would start a thread for each core, each with a table of words that it never frees.

@@ -1,4 +1,4 @@
-//! What a message or a tool remembers of the passes that a template's loops have made over it (ADR 46).
+//! What a message or a tool remembers of the passes that a template's loops have made over it (ADR 47).
 //!
 //! A pass that reads the same inputs writes the same text. Added tokens split a text wherever they occur, so the ids from the first
 //! to the last added token of that text are the same in every prompt. A pass keeps these ids, and only the text around them.

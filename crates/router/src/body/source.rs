@@ -1,4 +1,4 @@
-//! Makes the parts of a chat from the items of a body, and converts only the items that the router hasn't seen (ADR 46).
+//! Makes the parts of a chat from the items of a body, and converts only the items that the router hasn't seen (ADR 47).
 //!
 //! A converter describes its work as steps. Each step is a pure function of one item's bytes, or of some parts, and its
 //! results are cached under these inputs. So a chat has the same parts whatever the cache contains.
