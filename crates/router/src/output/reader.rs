@@ -110,7 +110,7 @@ impl ResponseReader {
                     let mut events = SseReader::new(format, expected.strip_usage);
                     events.choices = Choices::new(expected.choices);
                     events.needs_whole = expected.needs_whole;
-                    events.needs_token = expected.needs_whole && expected.has_output;
+                    events.end.needs_token = expected.needs_whole && expected.has_output;
                     Content::Events(events)
                 }
                 false => Content::Whole(Tail {
@@ -129,7 +129,7 @@ impl ResponseReader {
     /// that event, but other routers may not.
     pub(crate) fn allow_missing_done(&mut self) {
         if let Content::Events(events) = &mut self.content {
-            events.open_choices = Some(self.expected.choices.max(1));
+            events.end.open_choices = Some(self.expected.choices.max(1));
         }
     }
 

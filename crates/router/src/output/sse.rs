@@ -3,6 +3,10 @@
 //! The start of an incomplete event is held back until the rest arrives. The wait delays nothing for the client, which
 //! can't use a partial event, and an error event can follow at any time.
 
+mod end;
+#[cfg(test)]
+mod tests;
+
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -15,11 +19,12 @@ use serde_json::Value;
 use super::choices::{Choices, Output};
 use super::ending::Ending;
 use super::error_event::error_event;
-use super::event::{Event, FIRST_TYPES, Kind, LAST_TYPES};
+use super::event::{Event, Kind};
 use super::fault::Fault;
 use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
 use crate::api::StreamFormat;
+use end::StreamEnd;
 
 /// Longest event that is held back, in bytes. Of a longer event, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
@@ -69,17 +74,7 @@ pub(crate) struct SseReader {
     skim: Option<Box<Skim>>,
     /// Reads a long last event of `/v1/responses`.
     ending: Option<Box<Ending>>,
-    /// Whether an event had a name. Such streams have a last event.
-    has_names: bool,
-    has_last_event: bool,
-    /// Whether a `message_delta` had a stop reason; `None` before the first.
-    has_stop_reason: Option<bool>,
-    /// Whether the stream has its API's events, but not yet the one that ends a response.
-    lacks_last_type: bool,
-    /// Whether the stream has named a reason to have no output.
-    may_lack_token: bool,
-    /// Number of choices without a finish reason, if the stream is whole without `[DONE]` once there are none.
-    pub(super) open_choices: Option<u32>,
+    pub(super) end: StreamEnd,
     pub stage: Stage,
     /// When the first token came: with the first event that was no announcement. `None` before that, and if the stream
     /// hides the token.
@@ -92,8 +87,6 @@ pub(crate) struct SseReader {
     pub next_number: u64,
     /// Whether an error event takes the place of an abort, and of all later events.
     pub(super) needs_whole: bool,
-    /// Whether a stream without a token counts as an abort, if its API has no finish reasons.
-    pub(super) needs_token: bool,
     /// The error event, once there was an abort. Empty after it was relayed.
     replacement: Option<Bytes>,
     /// The first error or abort.
@@ -138,7 +131,7 @@ impl SseReader {
 
     /// Whether the stream's last event was read.
     pub(crate) fn is_done(&self) -> bool {
-        self.has_last_event && !self.in_long_event
+        self.end.has_last_event && !self.in_long_event
     }
 
     /// Reads the next frame. Returns the bytes to relay, which may be empty.
@@ -235,7 +228,7 @@ impl SseReader {
         let is_wanted = self.read(&start);
         self.in_long_event = true;
 
-        if self.has_last_event && self.format == StreamFormat::Responses {
+        if self.end.has_last_event && self.format == StreamFormat::Responses {
             self.ending.insert(Box::new(Ending::of_event())).push(&start);
         }
         if is_wanted { start } else { Bytes::new() }
@@ -244,12 +237,8 @@ impl SseReader {
     /// The body has ended properly. Returns the bytes that were held back.
     pub(crate) fn finish(&mut self) -> Bytes {
         let rest = self.read_partial();
-        self.has_last_event |= match self.format {
-            StreamFormat::Chunks => self.open_choices == Some(0),
-            StreamFormat::Responses | StreamFormat::Messages => !self.lacks_last_type && self.stage == Stage::Output,
-            StreamFormat::Unknown => true,
-        };
-        self.in_long_event &= !self.has_last_event;
+        self.end.note_end_of_body(self.format, self.stage);
+        self.in_long_event &= !self.end.has_last_event;
         self.with_replacement(rest)
     }
 
@@ -275,10 +264,7 @@ impl SseReader {
             self.read_usage(bytes);
             return true;
         };
-        if !self.has_names && self.format.has_named_events() {
-            self.lacks_last_type |= event.name.is_some() || (self.events == 0 && event.has_type(&FIRST_TYPES));
-        }
-        self.has_names |= event.name.is_some();
+        self.end.note_name(self.format, &event, self.events == 0);
         if self.format == StreamFormat::Responses {
             self.next_number = event.number().unwrap_or(self.next_number).saturating_add(1);
         }
@@ -289,14 +275,20 @@ impl SseReader {
             Kind::Opening => self.stage = self.stage.max(Stage::Opened),
             Kind::Output => self.stage = Stage::Output,
             Kind::Closing => {}
-            Kind::Last => self.has_last_event = true,
+            Kind::Last => self.end.has_last_event = true,
         }
         self.events += u64::from(self.stage > Stage::Waiting);
         if self.fault.is_none() && (event.name.is_none() || matches!(kind, Kind::Closing | Kind::Last)) {
             self.fault = Fault::find(event.data);
         }
         let (usage, is_usage_event) = self.usage_in(event.data);
-        self.note_end(&event, kind, usage);
+        self.end.note_event(self.format, &event, self.stage);
+        if kind == Kind::Last
+            && self.fault.is_none()
+            && self.end.is_early(self.format, self.stage, usage.or(self.usage))
+        {
+            self.fault = Some(Fault::ABORT);
+        }
         if kind == Kind::Output && !is_usage_event {
             let output = match usage.and_then(|usage| usage.completion_tokens) {
                 Some(tokens) => Output::Count(tokens),
@@ -316,30 +308,6 @@ impl SseReader {
         self.usage = Some(usage);
         self.usage_in_chunks |= !is_usage_event;
         !(self.strip_usage && is_usage_event && !self.usage_in_chunks)
-    }
-
-    /// Records what an event shows of the end, other than a fault that it names. `usage` is the event's.
-    fn note_end(&mut self, event: &Event<'_>, kind: Kind, usage: Option<Usage>) {
-        if let Some(open) = &mut self.open_choices {
-            *open = open.saturating_sub(u32::try_from(event.finish_reasons()).unwrap_or(u32::MAX));
-        }
-        if !self.format.has_named_events() {
-            return;
-        }
-
-        self.has_stop_reason = self.has_stop_reason.max(event.has_stop_reason());
-        self.may_lack_token |= self.stage < Stage::Output && event.explains_no_output();
-        self.lacks_last_type &= !event.has_type(&LAST_TYPES);
-        if kind != Kind::Last || self.fault.is_some() {
-            return;
-        }
-
-        // After an abort, vLLM has no stop reason. Even a model that stops at once generates a token.
-        let tokens = usage.or(self.usage).and_then(|usage| usage.completion_tokens);
-        let lacks_token = self.needs_token && !self.may_lack_token && self.stage < Stage::Output && tokens == Some(0);
-        if self.has_stop_reason == Some(false) || lacks_token || self.lacks_last_type {
-            self.fault = Some(Fault::ABORT);
-        }
     }
 
     /// The usage in an event, and whether the event has nothing else.
@@ -387,7 +355,7 @@ impl SseReader {
         }
         // The events of other APIs have objects of the client and of the model.
         if let Some(skim) = self.skim.as_mut()
-            && !self.has_names
+            && !self.end.has_names
         {
             skim.push(text);
             self.usage = skim.usage.or(self.usage);
@@ -472,237 +440,5 @@ impl Pieces {
 impl From<Pieces> for Bytes {
     fn from(Pieces { only, several }: Pieces) -> Self {
         if several.is_empty() { only } else { several.freeze() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const STREAM: &str = concat!(
-        "data: {\"choices\":[{\"delta\":{\"content\":\"a \\\"usage\\\": x\"}}]}\n\n",
-        "data: {\"choices\":[{\"delta\":{}}],\"usage\":null}\n\n",
-        "data: {\"choices\":[],\"usage\":{\"prompt_tokens\":7,\"completion_tokens\":1,",
-        "\"prompt_tokens_details\":{\"cached_tokens\":4}}}\n\n",
-        "data: [DONE]\n\n",
-    );
-
-    fn run(text: &str, chunk_size: usize, strip: bool) -> (String, SseReader) {
-        let mut reader = SseReader::new(StreamFormat::Chunks, strip);
-        let mut out = Vec::new();
-        for chunk in text.as_bytes().chunks(chunk_size) {
-            out.extend_from_slice(&reader.push(Bytes::copy_from_slice(chunk)));
-        }
-        out.extend_from_slice(&reader.finish());
-        (String::from_utf8(out).unwrap(), reader)
-    }
-
-    #[test]
-    fn result_does_not_depend_on_chunk_borders() {
-        let stripped = STREAM.replace(
-            &STREAM[STREAM.find("data: {\"choices\":[],").unwrap()..STREAM.find("data: [D").unwrap()],
-            "",
-        );
-        for text in [STREAM.to_string(), STREAM.replace('\n', "\r\n")] {
-            for chunk_size in 1..text.len() {
-                let (unchanged, reader) = run(&text, chunk_size, false);
-                assert_eq!(unchanged, text);
-                assert!(reader.is_done());
-                assert_eq!(reader.usage.unwrap().cached(), Some(4));
-                let (out, reader) = run(&text, chunk_size, true);
-                assert_eq!(out.replace("\r\n", "\n"), stripped, "chunks of {chunk_size} bytes");
-                assert!(reader.is_done());
-                assert_eq!(reader.usage.unwrap().prompt_tokens, 7);
-            }
-        }
-    }
-
-    #[test]
-    fn any_events_mean_the_same_in_any_chunks() {
-        use rand::{Rng, SeedableRng};
-        const PARTS: [&str; 16] = [
-            "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\"}}]}\n\n",
-            "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n",
-            "data: {\"choices\":[{\"text\":\"\",\"finish_reason\":\"abort\"}]}\r\n\r\n",
-            "data: {\"error\":{\"message\":\"m\",\"code\":400}}\n\n",
-            "data: {\"choices\":[],\"usage\":{\"prompt_tokens\":3,\"completion_tokens\":2}}\n\n",
-            "data: [DONE]\n\n",
-            "event: response.created\ndata: {\"sequence_number\":18446744073709551615}\n\n",
-            "event: response.failed\ndata: {\"response\":{\"error\":{\"code\":\"server_error\"}}}\n\n",
-            "event: message_start\ndata: {}\n\n",
-            "event: content_block_delta\ndata: {}\n\n",
-            "event: error\n",
-            ": comment\n\n",
-            "data: ",
-            "\"usage\":{",
-            "\r",
-            "\n",
-        ];
-        let formats = [
-            StreamFormat::Chunks,
-            StreamFormat::Responses,
-            StreamFormat::Messages,
-            StreamFormat::Unknown,
-        ];
-        for seed in 0..2_000 {
-            let mut random = rand::rngs::SmallRng::seed_from_u64(seed);
-            let text: String = (0..random.random_range(0..10))
-                .map(|_| PARTS[random.random_range(0..PARTS.len())])
-                .collect();
-            let read = |size: usize| {
-                let mut reader = SseReader::new(formats[seed as usize % 4], false);
-                let mut out = Vec::new();
-                for chunk in text.as_bytes().chunks(size) {
-                    out.extend(reader.push(Bytes::copy_from_slice(chunk)));
-                }
-                out.extend(reader.finish());
-                assert_eq!(out, text.as_bytes());
-                let status = reader.fault.as_ref().map(|fault| fault.status);
-                let output = reader.usage.map(|usage| usage.completion_tokens);
-                (
-                    reader.stage,
-                    (reader.events, reader.choices.shown),
-                    reader.next_number,
-                    reader.is_done(),
-                    status,
-                    output,
-                )
-            };
-            assert_eq!(read(random.random_range(1..40)), read(usize::MAX), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn event_too_long_to_parse_is_relayed_unchanged() {
-        let text = format!("data: {}\n\n{STREAM}", "x".repeat(EVENT_BYTES_MAX * 2));
-        for strip in [false, true] {
-            let (out, _) = run(&text, 70_000, strip);
-            assert!(out.starts_with("data: xxx"));
-            assert!(out.contains("[DONE]"));
-        }
-    }
-
-    /// Whether a stream that ends properly after these events counts as whole.
-    fn is_whole(format: StreamFormat, events: &[String]) -> bool {
-        let mut reader = SseReader::new(format, false);
-        reader.needs_whole = true;
-        reader.needs_token = true;
-        reader.open_choices = Some(2);
-        reader.push(events.concat().into());
-        reader.finish();
-        reader.has_last_event && reader.fault.is_none()
-    }
-
-    #[test]
-    fn stream_is_whole_only_with_the_last_event_of_its_api() {
-        use StreamFormat::{Chunks, Messages, Responses};
-        let bare = |kind: &str, rest: &str| format!("data: {{\"type\":\"{kind}\"{rest}}}\n\n");
-        let named = |kind: &str, rest: &str| format!("event: {kind}\n{}", bare(kind, rest));
-        let done = || "data: [DONE]\n\n".to_owned();
-
-        for event in [&bare as &dyn Fn(&str, &str) -> String, &named] {
-            let begun = [
-                event("response.created", ""),
-                event("response.output_text.delta", r#","delta":"a""#),
-            ];
-            let completed = || event("response.completed", "");
-            for (end, expected) in [
-                (vec![completed()], true),
-                (vec![completed(), done()], true),
-                (vec![done()], false),
-                (vec![], false),
-            ] {
-                assert_eq!(is_whole(Responses, &[&begun[..], &end].concat()), expected, "{end:?}");
-            }
-        }
-        for format in [Responses, Messages] {
-            assert!(!is_whole(format, &[": ping\n\n".into()]));
-        }
-
-        for (delta, tokens, expected) in [
-            (r#"{"stop_reason":"end_turn"}"#, 1, true),
-            (r#"{"stop_reason":"end_turn"}"#, 0, false),
-            (r#"{"stop_reason":"refusal"}"#, 0, true),
-            ("{}", 1, false),
-        ] {
-            let end = format!(r#","delta":{delta},"usage":{{"input_tokens":5,"output_tokens":{tokens}}}"#);
-            let events = [
-                named("message_start", ""),
-                named("message_delta", &end),
-                named("message_stop", ""),
-            ];
-            assert_eq!(is_whole(Messages, &events), expected, "{end}");
-        }
-
-        let both = r#"data: {"choices":[{"text":"a","finish_reason":"stop"},{"text":"b","finish_reason":"stop"}]}"#;
-        assert!(is_whole(Chunks, &[format!("{both}\n\n")]));
-        assert!(!is_whole(
-            Chunks,
-            &[format!("{}\n\n", both.replacen("\"stop\"", "null", 1))]
-        ));
-    }
-
-    #[test]
-    fn abort_in_a_long_last_event_ends_with_an_error() {
-        for (bytes, is_relayed) in [(2 * EVENT_BYTES_MAX, false), (WHOLE_EVENT_BYTES_MAX + (2 << 20), true)] {
-            let response = format!(r#"{{"instructions":"{}","status":"cancelled"}}"#, "x".repeat(bytes));
-            let text = format!("event: response.completed\ndata: {{\"response\":{response}}}\n\n");
-            let mut reader = SseReader::new(StreamFormat::Responses, false);
-            reader.needs_whole = true;
-
-            let frames = text.as_bytes().chunks(bytes / 16).map(Bytes::copy_from_slice);
-            let out = frames.map(|frame| reader.push(frame)).collect::<Vec<_>>().concat();
-            let after = out.strip_prefix(text.as_bytes());
-            assert_eq!(after.is_some(), is_relayed);
-            assert!(after.unwrap_or(&out).starts_with(b"event: error\n"));
-        }
-    }
-
-    #[test]
-    fn usage_event_of_an_engine_that_always_reports_usage_stays() {
-        let text = concat!(
-            "data: {\"choices\":[{\"delta\":{}}],\"usage\":{\"prompt_tokens\":7}}\n\n",
-            "data: {\"choices\":[],\"usage\":{\"prompt_tokens\":7}}\n\n",
-            "data: [DONE]\n\n",
-        );
-        for chunk_size in [1, 20, text.len()] {
-            assert_eq!(run(text, chunk_size, true).0, text);
-        }
-    }
-
-    #[test]
-    fn other_formats_report_cached_tokens_too() {
-        let read = |format, text: &'static str| {
-            let mut reader = SseReader::new(format, true);
-            assert_eq!(
-                [reader.push(Bytes::from_static(text.as_bytes())), reader.finish()].concat(),
-                text.as_bytes()
-            );
-            reader.usage.and_then(|usage| usage.cached())
-        };
-        let start = r#"{"type":"message_start","message":{"usage":{"input_tokens":3,"cache_read_input_tokens":16}}}"#;
-        let anthropic = format!("event: message_start\ndata: {start}\n\n").leak();
-        assert_eq!(read(StreamFormat::Messages, anthropic), Some(16));
-        let done = r#"{"response":{"usage":{"input_tokens":9,"input_tokens_details":{"cached_tokens":8}}}}"#;
-        assert_eq!(read(StreamFormat::Messages, done), Some(8));
-        let sglang = r#"data: {"text":"a","meta_info":{"prompt_tokens":9,"cached_tokens":4}}"#;
-        assert_eq!(read(StreamFormat::Unknown, sglang), Some(4));
-    }
-
-    #[test]
-    fn last_event_has_the_output_length_and_the_first_the_cached_tokens() {
-        let mut reader = SseReader::new(StreamFormat::Messages, false);
-        for event in [
-            r#"{"message":{"usage":{"input_tokens":30,"output_tokens":0,"cache_read_input_tokens":16}}}"#,
-            r#"{"delta":{"text":"a"}}"#,
-            r#"{"type":"message_delta","usage":{"output_tokens":12}}"#,
-        ] {
-            reader.push(Bytes::from(format!("data: {event}\n\n")));
-        }
-        let usage = reader.usage.unwrap();
-        assert_eq!(
-            (usage.prompt_tokens, usage.completion_tokens, usage.cached()),
-            (30, Some(12), Some(16))
-        );
     }
 }
