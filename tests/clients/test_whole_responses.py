@@ -62,7 +62,7 @@ class Engine(FaultyEngine):
         size, _, end = request.headers["x-end"].rpartition(" ")
         prompts = len(asked["prompt"]) if request.path == COMPLETIONS else 1
         reasons = ["stop"] * prompts
-        if end in ("abort", "error", "empty", "flat"):
+        if end in ("abort", "error", "empty", "flat", "dropped"):
             reasons[prompts // 2] = end
         text = "b" * LONG_BYTES if size else ""
 
@@ -86,7 +86,7 @@ class Engine(FaultyEngine):
 
 
 def length(reason):
-    return {"stop": TOKENS, "empty": 0}.get(reason, 1)
+    return {"stop": TOKENS, "empty": 0, "dropped": 0}.get(reason, 1)
 
 
 def finish_reason(reason):
@@ -116,7 +116,7 @@ def events(path, reasons, more):
         return {"choices": [{"index": index, "text": text, "delta": {"content": text}, "finish_reason": finish_reason(reason)}]}
 
     tokens = [chunk(index, "a") for index, reason in enumerate(reasons) for _ in range(length(reason))]
-    ends = [chunk(index, more, reason) for index, reason in enumerate(reasons)]
+    ends = [chunk(index, more, reason) for index, reason in enumerate(reasons) if reason != "dropped"]
     return [chunk(0, ""), chunk(0, ""), *tokens, *ends, "[DONE]"]
 
 
@@ -273,6 +273,23 @@ def test_failed_response_keeps_the_message_of_the_engine(tmp_path, behind):
         whole, streamed = (post(router.url + RESPONSES, body(RESPONSES, "a", stream=each), {"x-end": "error"}) for each in (False, True))
     assert (whole.status, whole.json()["error"]["message"]) == (500, "Generation aborted")
     assert re.findall(rb"event: (\S+)", streamed.body)[-2:] == [b"error", b"response.failed"]
+
+
+@pytest.mark.parametrize("behind", ["engine", "router"])
+def test_choice_that_vllm_drops_before_its_token_is_an_error(tmp_path, behind):
+    calls = [call for call in CALLS if call.is_streamed and call.path in (CHAT, COMPLETIONS)]
+    with deployment(tmp_path, "nothing", behind) as (_, _, client):
+        assert {call: client.ask(call, "dropped") for call in calls} == dict.fromkeys(calls, ERROR)
+
+
+def test_repeated_finish_reason_ends_no_other_choice(tmp_path):
+    """TensorRT-LLM repeats a finish reason while other choices go on, and a proxy may end a broken stream properly."""
+    [first, second] = [{"choices": [{"index": index, "text": "a", "finish_reason": None}]} for index in (0, 1)]
+    stop = {"choices": [{"index": 0, "text": "", "finish_reason": "stop"}]}
+    with deployment(tmp_path, "nothing", "router") as (engine, _, client):
+        engine.fault = lambda *_: stream([first, second, stop, second, stop])
+        with pytest.raises(openai.APIError, match="stopped before the end"):
+            list(client.openai.completions.create(model="m", prompt="a", n=2, stream=True))
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])

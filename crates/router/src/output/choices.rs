@@ -142,7 +142,7 @@ fn value_of<'a>(key: &memmem::Finder<'_>, json: &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// A choice's index comes before the indexes of tool calls.
-fn index_in(json: &[u8]) -> usize {
+pub(super) fn index_in(json: &[u8]) -> usize {
     let digits = value_of(&INDEX, json)
         .into_iter()
         .flatten()
@@ -223,6 +223,7 @@ mod tests {
     fn read(endpoint: Endpoint, choices: u32, content_type: &'static str, body: &str) -> Read {
         let expected = Expected {
             endpoint,
+            prompts: 1,
             choices,
             has_output: true,
             strip_usage: false,

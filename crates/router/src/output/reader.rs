@@ -32,6 +32,7 @@ const TAIL_CHOICES_MAX: u32 = 32;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
     pub endpoint: Endpoint,
+    pub prompts: u32,
     /// Number of choices, for all prompts together.
     pub choices: u32,
     /// Whether the request asks for at least one token.
@@ -84,6 +85,7 @@ impl Expected {
     /// For a response whose content doesn't matter.
     pub(crate) const ANYTHING: Self = Self {
         endpoint: Endpoint::Other,
+        prompts: 1,
         choices: 1,
         has_output: false,
         strip_usage: false,
@@ -110,6 +112,8 @@ impl ResponseReader {
                     let mut events = SseReader::new(format, expected.strip_usage);
                     events.choices = Choices::new(expected.choices);
                     events.needs_whole = expected.needs_whole;
+                    events.end.prompts = expected.prompts;
+                    events.end.choices = expected.choices;
                     events.end.needs_token = expected.needs_whole && expected.has_output;
                     Content::Events(events)
                 }
@@ -129,7 +133,7 @@ impl ResponseReader {
     /// that event, but other routers may not.
     pub(crate) fn allow_missing_done(&mut self) {
         if let Content::Events(events) = &mut self.content {
-            events.end.open_choices = Some(self.expected.choices.max(1));
+            events.end.may_lack_done = true;
         }
     }
 

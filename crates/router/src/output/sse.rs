@@ -3,6 +3,7 @@
 //! The start of an incomplete event is held back until the rest arrives. The wait delays nothing for the client, which
 //! can't use a partial event, and an error event can follow at any time.
 
+mod choice_ends;
 mod end;
 #[cfg(test)]
 mod tests;
@@ -282,7 +283,11 @@ impl SseReader {
             self.fault = Fault::find(event.data);
         }
         let (usage, is_usage_event) = self.usage_in(event.data);
-        self.end.note_event(self.format, &event, self.stage);
+        if self.format.has_named_events() {
+            self.end.note_named_event(&event, self.stage);
+        } else if self.format == StreamFormat::Chunks && !is_usage_event {
+            self.end.note_chunk(&event, kind);
+        }
         if kind == Kind::Last
             && self.fault.is_none()
             && self.end.is_early(self.format, self.stage, usage.or(self.usage))

@@ -194,6 +194,7 @@ impl Attempt<'_> {
         let generates = endpoint.api().generates;
         Expected {
             endpoint,
+            prompts: routing.prompts,
             choices: routing.sequences(),
             has_output: generates && routing.max_tokens != Some(0),
             strip_usage: edited.strip_usage,

@@ -1,8 +1,9 @@
 //! Checks whether a stream has ended as its API demands, apart from the faults that its events name.
 
 use super::Stage;
+use super::choice_ends::ChoiceEnds;
 use crate::api::StreamFormat;
-use crate::output::event::{Event, FIRST_TYPES, LAST_TYPES};
+use crate::output::event::{Event, FIRST_TYPES, Kind, LAST_TYPES};
 use crate::output::usage::Usage;
 
 /// What the events of one stream have shown of its end.
@@ -17,9 +18,13 @@ pub(in crate::output) struct StreamEnd {
     lacks_last_type: bool,
     /// Whether the stream has named a reason to have no output.
     may_lack_token: bool,
-    /// Number of choices without a finish reason, if the stream is whole without `[DONE]` once there are none.
-    pub open_choices: Option<u32>,
-    /// Whether a stream without a token counts as an abort, if its API has no finish reasons.
+    choice_ends: ChoiceEnds,
+    /// The request's number of prompts, and of choices for all prompts together.
+    pub prompts: u32,
+    pub choices: u32,
+    /// Whether a stream of chunks is whole without `[DONE]`, once each choice has its finish reason.
+    pub may_lack_done: bool,
+    /// Whether a response or a choice counts as aborted if it has no token and names no reason for that.
     pub needs_token: bool,
 }
 
@@ -32,36 +37,43 @@ impl StreamEnd {
         self.has_names |= event.name.is_some();
     }
 
-    /// Call for every event but announcements. `stage` includes the event.
-    pub(super) fn note_event(&mut self, format: StreamFormat, event: &Event<'_>, stage: Stage) {
-        if let Some(open) = &mut self.open_choices {
-            *open = open.saturating_sub(u32::try_from(event.finish_reasons()).unwrap_or(u32::MAX));
-        }
-        if !format.has_named_events() {
-            return;
-        }
-
+    /// Call for the events of `/v1/responses` and `/v1/messages`, except for announcements. `stage` includes the event.
+    pub(super) fn note_named_event(&mut self, event: &Event<'_>, stage: Stage) {
         self.has_stop_reason = self.has_stop_reason.max(event.has_stop_reason());
         self.may_lack_token |= stage < Stage::Output && event.explains_no_output();
         self.lacks_last_type &= !event.has_type(&LAST_TYPES);
     }
 
+    /// Call for the events of chats and completions, except for the usage event.
+    pub(super) fn note_chunk(&mut self, event: &Event<'_>, kind: Kind) {
+        if self.choices > 1 || self.may_lack_done || !self.choice_ends.has_begun() {
+            self.choice_ends.note(event, kind);
+        }
+    }
+
     /// Whether the last event, which was just read, has come before the response was complete.
     pub(super) fn is_early(&self, format: StreamFormat, stage: Stage, usage: Option<Usage>) -> bool {
-        if !format.has_named_events() {
-            return false;
-        }
-
-        // After an abort, vLLM has no stop reason. Even a model that stops at once generates a token.
         let tokens = usage.and_then(|usage| usage.completion_tokens);
-        let lacks_token = self.needs_token && !self.may_lack_token && stage < Stage::Output && tokens == Some(0);
-        self.has_stop_reason == Some(false) || lacks_token || self.lacks_last_type
+        match format {
+            // vLLM sends nothing for a choice that it aborts before the first token. Some servers ignore `n`, so only the prompts count.
+            StreamFormat::Chunks => {
+                let has_only_hidden_tokens = stage < Stage::Output && tokens > Some(0);
+                self.needs_token && !has_only_hidden_tokens && self.choice_ends.lack_one(self.prompts)
+            }
+            // After an abort, vLLM has no stop reason. Even a model that stops at once generates a token.
+            StreamFormat::Responses | StreamFormat::Messages => {
+                let lacks_token =
+                    self.needs_token && !self.may_lack_token && stage < Stage::Output && tokens == Some(0);
+                self.has_stop_reason == Some(false) || lacks_token || self.lacks_last_type
+            }
+            StreamFormat::Unknown => false,
+        }
     }
 
     /// The body has ended properly. Some streams are whole without a last event.
     pub(super) fn note_end_of_body(&mut self, format: StreamFormat, stage: Stage) {
         self.has_last_event |= match format {
-            StreamFormat::Chunks => self.open_choices == Some(0),
+            StreamFormat::Chunks => self.may_lack_done && self.choice_ends.are_finished(self.choices),
             StreamFormat::Responses | StreamFormat::Messages => !self.lacks_last_type && stage == Stage::Output,
             StreamFormat::Unknown => true,
         };

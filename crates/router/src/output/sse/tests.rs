@@ -110,7 +110,8 @@ fn is_whole(format: StreamFormat, events: &[String]) -> bool {
     let mut reader = SseReader::new(format, false);
     reader.needs_whole = true;
     reader.end.needs_token = true;
-    reader.end.open_choices = Some(2);
+    reader.end.choices = 2;
+    reader.end.may_lack_done = true;
     reader.push(events.concat().into());
     reader.finish();
     reader.end.has_last_event && reader.fault.is_none()
@@ -163,6 +164,57 @@ fn stream_is_whole_only_with_the_last_event_of_its_api() {
         Chunks,
         &[format!("{}\n\n", both.replacen("\"stop\"", "null", 1))]
     ));
+}
+
+fn chunk(index: usize, text: &str, reason: Option<&str>) -> String {
+    let choice = serde_json::json!({"index": index, "delta": {"content": text}, "finish_reason": reason});
+    format!("data: {{\"choices\":[{choice}]}}\n\n")
+}
+
+#[test]
+fn stream_without_done_needs_the_end_of_each_choice() {
+    let token = |index| chunk(index, "a", None);
+    let stop = |index| chunk(index, "", Some("stop"));
+    let call = r#"data: {"choices":[{"delta":{"tool_calls":[{"index":5}]},"index":1}]}"#;
+    for (events, expected) in [
+        (vec![token(0), token(1), stop(1), stop(0)], true),
+        (vec![token(0), format!("{call}\n\n"), stop(1), stop(0)], true),
+        (vec![token(0), token(1), stop(0), token(1), stop(0)], false),
+        (vec![token(0), token(1), token(2), stop(0), stop(1)], false),
+    ] {
+        assert_eq!(is_whole(StreamFormat::Chunks, &events), expected, "{events:?}");
+    }
+}
+
+#[test]
+fn choice_without_output_and_finish_reason_is_an_abort() {
+    let role = |index| chunk(index, "", None);
+    let token = |index| chunk(index, "a", None);
+    let stop = |index| chunk(index, "", Some("stop"));
+    let usage = |tokens: u32| format!("data: {{\"choices\":[],\"usage\":{{\"completion_tokens\":{tokens}}}}}\n\n");
+    for (prompts, choices, events, is_aborted) in [
+        (1, 1, vec![role(0), usage(0)], true),
+        (1, 1, vec![], true),
+        (1, 2, vec![role(0), role(1), token(0), stop(0), usage(2)], true),
+        (2, 2, vec![token(1), stop(1), usage(2)], true),
+        // Healthy servers: with hidden tokens, without output, without finish reasons, without `n`, and without indexes.
+        (1, 1, vec![role(0), usage(3)], false),
+        (2, 2, vec![stop(0), token(1), stop(1)], false),
+        (1, 1, vec![role(0), token(0)], false),
+        (2, 2, vec![token(0), token(1)], false),
+        (1, 3, vec![role(0), token(0), stop(0)], false),
+        (2, 2, vec![token(0), stop(0), token(0), stop(0)], false),
+    ] {
+        let mut reader = SseReader::new(StreamFormat::Chunks, false);
+        reader.needs_whole = true;
+        reader.end.needs_token = true;
+        reader.end.prompts = prompts;
+        reader.end.choices = choices;
+
+        let out = reader.push(format!("{}data: [DONE]\n\n", events.concat()).into());
+        assert_eq!(reader.fault.is_some(), is_aborted, "{events:?}");
+        assert_eq!(out.ends_with(b"[DONE]\n\n"), !is_aborted, "{events:?}");
+    }
 }
 
 #[test]

@@ -103,6 +103,7 @@ impl PassedResponse {
         let needs_whole = generates && is_readable && head.status.is_success() && !passed.is_training;
         let expected = Expected {
             endpoint,
+            prompts: routing.map_or(1, |routing| routing.prompts),
             choices: sequences,
             has_output: generates && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
             strip_usage: passed.strip_usage,
