@@ -267,6 +267,24 @@ def test_response_is_whole_or_an_error_however_the_engine_ends(tmp_path, front, 
     assert {row: result for row, result in found.items() if result != (WHOLE if "stop" in row[1] else ERROR)} == {}
 
 
+@pytest.mark.parametrize("content_type", ["application/json", "text/event-stream", None])
+@pytest.mark.parametrize("behind", ["engine", "router"])
+def test_response_is_whole_or_an_error_with_any_content_type(tmp_path, behind, content_type):
+    """The P/D proxies of vLLM and LMCache send every response in chunks, and with the same type or none."""
+
+    def relabelled(engine, request):
+        if "x-end" not in request.headers:
+            return None
+        sent = engine.respond(request).body
+        return Reply(200, iter([sent]) if isinstance(sent, str) else sent, {"content-type": content_type} if content_type else {})
+
+    table = list(product(CALLS, ("stop", "abort", "error", "cut")))
+    with deployment(tmp_path, "nothing", behind) as (engine, _, client), ThreadPoolExecutor(4) as callers:
+        engine.fault = relabelled
+        found = dict(zip(table, callers.map(lambda row: client.ask(*row), table), strict=True))
+    assert {row: result for row, result in found.items() if result != (WHOLE if row[1] == "stop" else ERROR)} == {}
+
+
 @pytest.mark.parametrize("behind", ["engine", "router"])
 def test_failed_response_keeps_the_message_of_the_engine(tmp_path, behind):
     with deployment(tmp_path, "nothing", behind) as (_, router, _):

@@ -223,6 +223,7 @@ mod tests {
     fn read(endpoint: Endpoint, choices: u32, content_type: &'static str, body: &str) -> Read {
         let expected = Expected {
             endpoint,
+            is_streamed: content_type == "text/event-stream",
             prompts: 1,
             choices,
             has_output: true,

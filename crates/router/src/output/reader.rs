@@ -32,6 +32,8 @@ const TAIL_CHOICES_MAX: u32 = 32;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
     pub endpoint: Endpoint,
+    /// Whether the request asks for a stream of events.
+    pub is_streamed: bool,
     pub prompts: u32,
     /// Number of choices, for all prompts together.
     pub choices: u32,
@@ -49,6 +51,8 @@ pub(crate) struct ResponseReader {
     status: StatusCode,
     retry_after: Option<Micros>,
     content: Content,
+    /// Takes the place of `content` if the body begins like a stream; `None` unless that is still open.
+    possible_events: Option<Box<SseReader>>,
     /// Reads the events first, if the router has asked for token ids.
     pub recorder: Option<Box<Recorder>>,
     end: Option<ExchangeEnd>,
@@ -85,12 +89,30 @@ impl Expected {
     /// For a response whose content doesn't matter.
     pub(crate) const ANYTHING: Self = Self {
         endpoint: Endpoint::Other,
+        is_streamed: false,
         prompts: 1,
         choices: 1,
         has_output: false,
         strip_usage: false,
         needs_whole: false,
     };
+
+    fn events(self) -> SseReader {
+        let mut events = SseReader::new(self.endpoint.api().stream, self.strip_usage);
+        events.choices = Choices::new(self.choices);
+        events.needs_whole = self.needs_whole;
+        events.end.prompts = self.prompts;
+        events.end.choices = self.choices;
+        events.end.needs_token = self.needs_whole && self.has_output;
+        events
+    }
+
+    fn tail(self) -> Tail {
+        Tail {
+            ending: Ending::of_body(self.endpoint.api().stream).map(Box::new),
+            ..Tail::default()
+        }
+    }
 }
 
 impl ResponseReader {
@@ -102,37 +124,46 @@ impl ResponseReader {
         let has_events = status.is_success() && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM));
         let pause = (!status.is_success()).then(|| text(header::RETRY_AFTER)?.parse::<u64>().ok());
         let may_pool = status.is_success() && !expected.endpoint.api().generates;
-        let format = expected.endpoint.api().stream;
         Self {
             expected,
             status,
             retry_after: pause.flatten().map(|seconds| Micros(seconds.saturating_mul(1_000_000))),
             content: match has_events {
-                true => {
-                    let mut events = SseReader::new(format, expected.strip_usage);
-                    events.choices = Choices::new(expected.choices);
-                    events.needs_whole = expected.needs_whole;
-                    events.end.prompts = expected.prompts;
-                    events.end.choices = expected.choices;
-                    events.end.needs_token = expected.needs_whole && expected.has_output;
-                    Content::Events(events)
-                }
+                true => Content::Events(expected.events()),
                 false => Content::Whole(Tail {
                     pooling: may_pool.then(|| Box::new(PoolingReader::new(headers))),
-                    ending: Ending::of_body(format).map(Box::new),
-                    ..Tail::default()
+                    ..expected.tail()
                 }),
             },
+            possible_events: None,
             recorder: None,
             end: None,
             id: IdSearch::default(),
         }
     }
 
+    /// Lets the first bytes decide whether the body is a stream, if its content type contradicts the request. The P/D
+    /// proxies of vLLM and LMCache give all responses one type. Call before the first frame.
+    pub(crate) fn doubt_content_type(&mut self, headers: &HeaderMap) {
+        let is_readable = self.status.is_success() && !headers.contains_key(header::CONTENT_ENCODING);
+        let is_doubtful = match self.expected.is_streamed {
+            true => !self.has_events() && !headers.contains_key(header::CONTENT_LENGTH),
+            false => self.has_events(),
+        };
+        if is_doubtful && is_readable && self.expected.endpoint.api().generates {
+            self.content = Content::Whole(self.expected.tail());
+            self.possible_events = Some(Box::new(self.expected.events()));
+        }
+    }
+
     /// Takes a stream of chunks for whole without `[DONE]`, once each choice has its finish reason. Engines always send
     /// that event, but other routers may not.
     pub(crate) fn allow_missing_done(&mut self) {
-        if let Content::Events(events) = &mut self.content {
+        let events = match &mut self.content {
+            Content::Events(events) => Some(events),
+            Content::Whole(_) => self.possible_events.as_deref_mut(),
+        };
+        if let Some(events) = events {
             events.end.may_lack_done = true;
         }
     }
@@ -149,6 +180,15 @@ impl ResponseReader {
     /// Reads a frame. Returns the bytes for the client, which may be empty.
     pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
         self.id.push(&data);
+        // A stream begins with a comment, or with the field `data`, `event`, `id` or `retry`.
+        if self.possible_events.is_some()
+            && let Some(first) = data.trim_ascii_start().first()
+            && let Some(events) = self.possible_events.take()
+            && b":deir".contains(first)
+        {
+            self.content = Content::Events(*events);
+        }
+
         match &mut self.content {
             Content::Events(events) => match &mut self.recorder {
                 None => events.push(data),
@@ -276,6 +316,11 @@ impl ResponseReader {
     /// Whether the response is a stream of events. The client may then get other bytes than the engine sent.
     pub(crate) fn has_events(&self) -> bool {
         matches!(self.content, Content::Events(_))
+    }
+
+    /// Whether the response is a stream of events, or may still turn out to be one.
+    pub(crate) fn may_have_events(&self) -> bool {
+        self.has_events() || self.possible_events.is_some()
     }
 
     /// How far the output of a stream has come.

@@ -194,6 +194,7 @@ impl Attempt<'_> {
         let generates = endpoint.api().generates;
         Expected {
             endpoint,
+            is_streamed: self.request.parsed.streamed,
             prompts: routing.prompts,
             choices: routing.sequences(),
             has_output: generates && routing.max_tokens != Some(0),

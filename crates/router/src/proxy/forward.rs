@@ -132,12 +132,13 @@ impl StartedResponse {
         let (mut head, mut rest) = response.into_parts();
         rest.filter = filter;
         let mut reader = ResponseReader::new(to.expected, head.status, &head.headers);
-        if reader.has_events() {
+        reader.doubt_content_type(&head.headers);
+        if reader.may_have_events() {
             reader.recorder = to.records.then(Box::default);
             head.headers.remove(header::CONTENT_LENGTH);
         }
         Self {
-            length: if !reader.has_events() {
+            length: if !reader.may_have_events() {
                 rest.size_hint().exact()
             } else {
                 None
@@ -155,7 +156,11 @@ impl StartedResponse {
         expected: Expected,
         reservation: Option<&Reservation>,
     ) -> Result<(), UpstreamError> {
+        let is_type_doubted = self.reader.may_have_events() && !self.reader.has_events();
         self.read_opening(reservation).await?;
+        if is_type_doubted {
+            self.correct_content_type();
+        }
         self.take_error_as_status(expected);
         Ok(())
     }
@@ -201,6 +206,17 @@ impl StartedResponse {
         }
         self.first = held.into();
         Ok(())
+    }
+
+    /// Names the type that the first bytes have shown. Clients and gateways then treat the response as what it is.
+    fn correct_content_type(&mut self) {
+        let content_type = match self.reader.has_events() {
+            true => "text/event-stream; charset=utf-8",
+            false if self.first.trim_ascii_start().starts_with(b"{") => "application/json",
+            false => return,
+        };
+        let headers = &mut self.head.headers;
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     }
 
     /// Makes a stream that begins with an error, or an unfinished response, a response with that error's status.

@@ -103,6 +103,7 @@ impl PassedResponse {
         let needs_whole = generates && is_readable && head.status.is_success() && !passed.is_training;
         let expected = Expected {
             endpoint,
+            is_streamed: passed.parsed.is_some_and(|parsed| parsed.streamed),
             prompts: routing.map_or(1, |routing| routing.prompts),
             choices: sequences,
             has_output: generates && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
@@ -110,15 +111,10 @@ impl PassedResponse {
             needs_whole,
         };
 
-        // Some proxies label every response as a stream.
-        let is_one_body = needs_whole && passed.parsed.is_some_and(|parsed| !parsed.streamed);
-        let mut reader = if is_one_body {
-            ResponseReader::new(expected, head.status, &http::HeaderMap::new())
-        } else {
-            ResponseReader::new(expected, head.status, &head.headers)
-        };
+        let mut reader = ResponseReader::new(expected, head.status, &head.headers);
+        reader.doubt_content_type(&head.headers);
         reader.allow_missing_done();
-        let is_filtered = (passed.strip_usage || needs_whole) && reader.has_events();
+        let is_filtered = (passed.strip_usage || needs_whole) && reader.may_have_events();
         if is_filtered {
             head.headers.remove(header::CONTENT_LENGTH);
         }
