@@ -1,12 +1,13 @@
-"""An upload takes no slot while its engine waits for the client."""
+"""An upload takes no slot, and pauses no lower class, while its engine waits for the client."""
 
 import threading
 import time
 from http.client import HTTPConnection
 
+import pytest
 from client import connect, get, post
 from held_requests import in_thread
-from mock_engine import MockEngine, Reply, Request, vllm_metrics
+from mock_engine import MockEngine, Reply, Request, events, vllm_metrics
 from testbed import Router, Testbed
 from testkit import HANG_SECONDS, wait_until
 
@@ -33,10 +34,10 @@ class SlowEngine(MockEngine):
         return Reply(200, {"text": "yes"}) if request.path == AUDIO else super().complete(request)
 
 
-def cluster(bed: Testbed, engines: list[SlowEngine], routers: int) -> tuple[str, list[Router]]:
+def cluster(bed: Testbed, engines: list[SlowEngine], routers: int, **settings: object) -> tuple[str, list[Router]]:
     index = bed.index()
     bed.agent(index, [{"url": engine.url, "events": "off", "max_num_seqs": SLOTS} for engine in engines])
-    return index, [bed.router_of(index, engines, body_timeout_ms=600_000) for _ in range(routers)]
+    return index, [bed.router_of(index, engines, body_timeout_ms=600_000, **settings) for _ in range(routers)]
 
 
 def in_flight(router: Router) -> list[int]:
@@ -108,3 +109,44 @@ def test_slow_uploads_are_spread_and_delay_a_drain(today: Testbed) -> None:
     for connection in uploads:
         connection.close()
     wait_until("the drain is done", lambda: post(drain, b"").json()["phase"] == "done")
+
+
+@pytest.mark.parametrize("has_response", [False, True], ids=["uploads", "control"])
+def test_slow_uploads_pause_no_lower_class(today: Testbed, has_response: bool) -> None:
+    """In the control, a response of the uploads' class runs too, and the job has to pause for it."""
+    engine = SlowEngine()
+
+    def prefill(request: Request) -> Reply:
+        if request.json().get("user") != "job":
+            return engine.complete(request)
+        time.sleep(0.7)
+        return events({"choices": [{"index": 0, "text": "a", "finish_reason": "length"}]})
+
+    engine.routes["/v1/completions"] = prefill
+    _, [router, other] = cluster(today, [engine], routers=2, queue={"classes": {"batch": -10}, "trust_headers": True})
+
+    def run_job(tokens: range) -> list[int]:
+        bodies = [{"model": "m", "user": "job", "prompt": [token] * 10_000, "max_tokens": 1, "stream": True} for token in tokens]
+        return [router.complete(body, {"x-cairn-class": "batch"}).status for body in bodies]
+
+    # A job that begins during an upload waits for another reason.
+    assert run_job(range(1)) == [200]
+    uploads = begin_uploads(router)
+    wait_until("the other router counts no upload", lambda: in_flight(other) == [0])
+    if has_response:
+        in_thread(lambda: router.complete({"model": "m", "prompt": [7] * 20}))
+        wait_until("the response has begun", lambda: engine.begun)
+
+    job = in_thread(lambda: run_job(range(1, 5)))
+    reasons = set()
+
+    def is_done() -> bool:
+        reasons.update(row["reason"] for row in get(f"{router.url}/cairn/queue").json()["waiting"])
+        return job.done()
+
+    wait_until("the job is done", is_done)
+    engine.released.set()
+    for connection in uploads:
+        connection.close()
+    assert job.result() == [200] * 4
+    assert reasons == ({"engines_busy"} if has_response else set())

@@ -106,6 +106,17 @@ def test_sizes_are_those_of_all_ranks_once_metrics_show_them(today: Testbed, ran
     wait_until("the router has the sizes", lambda: sizes_of(router) == (ranks * 64, ranks * 3_200))
 
 
+@pytest.mark.parametrize(("ranks", "slots"), [(8, 8 * 64), (1, 64), (0, None)])
+def test_slots_without_an_agent_are_those_of_all_ranks(today: Testbed, ranks: int, slots: int | None) -> None:
+    """A router for training reads the slots itself."""
+    engine = TrtLlmEngine()
+    engine.ranks = ranks
+    client.post(engine.url + CHAT, body(CHAT, "a"))
+    router = today.router([engine], training={"enabled": True})
+    wait_until("the router has read the settings twice", lambda: sum(request.path == "/server_info" for request in engine.seen) >= 2)
+    assert router.status()["workers"][0]["max_num_seqs"] == slots
+
+
 def test_sizes_of_an_unknown_number_of_ranks_set_no_limit(today: Testbed) -> None:
     engine = TrtLlmEngine()
     engine.ranks = 0
