@@ -1,40 +1,33 @@
 //! Names for the bytes of clients, which stand for these bytes in caches.
 //!
-//! A digest is the POLYVAL hash ([RFC 8452](https://www.rfc-editor.org/rfc/rfc8452)) under a random key that never leaves the
-//! process. Two inputs of up to 64 MiB have the same digest with a probability below 2^-105, however a client chooses them.
-//! So a cache needn't keep the bytes to compare them. That bound holds only while digests stay secret: never show or send one.
+//! A digest is the 128-bit [HighwayHash](https://arxiv.org/abs/1612.06257) under a random key that never leaves the process. That hash
+//! is designed so that nobody without the key can find a collision. So a cache needn't keep the bytes to compare them.
+//! Clients get nothing to analyse either: never show or send a digest.
 
-use polyval::Polyval;
-use polyval::universal_hash::UniversalHash;
+use highway::{HighwayHash, HighwayHasher, Key};
 use std::fmt;
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::sync::LazyLock;
 
 /// The standard library takes the keys of `RandomState` from the operating system.
-static KEYED: LazyLock<Polyval> = LazyLock::new(|| {
+static KEY: LazyLock<Key> = LazyLock::new(|| {
     let random = RandomState::new();
-    let key = u128::from(random.hash_one(0_u8)) << 64 | u128::from(random.hash_one(1_u8));
-    Polyval::new(&key.to_le_bytes().into())
+    Key([0, 1, 2, 3_u8].map(|word| random.hash_one(word)))
 });
 
 /// Stands for a sequence of byte strings. The default is the empty sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct Digest([u8; 16]);
+pub struct Digest([u64; 2]);
 
 impl Digest {
     /// The digest of this sequence with `bytes` at its end.
-    ///
-    /// `bytes` must not contain a digest. The hash is linear, so a client could make two such inputs cancel each other.
     #[must_use]
     pub fn then(self, bytes: &[u8]) -> Self {
-        // The length tells padding from content. The high bit tells an empty string from none.
-        let end = bytes.len() as u128 | 1 << 127;
-
-        let mut hash = KEYED.clone();
-        hash.update(&[self.0.into()]);
-        hash.update_padded(bytes);
-        hash.update(&[end.to_le_bytes().into()]);
-        Self(hash.finalize().into())
+        // The hash reads 32 bytes at a time.
+        let start = [self.0[0], self.0[1], 0, 0].map(u64::to_le_bytes);
+        let mut hash = HighwayHasher::new(*KEY);
+        hash.append(start.as_flattened());
+        Self(hash.hash128(bytes))
     }
 
     /// Like [`Self::then`], for the bytes that a value writes to a hasher.
@@ -47,7 +40,7 @@ impl Digest {
 
     /// Evenly distributed bits, to find a place in a table.
     pub(crate) fn bits(self) -> u64 {
-        u128::from_le_bytes(self.0) as u64
+        self.0[0]
     }
 }
 

@@ -24,12 +24,14 @@ use strings::usual_run;
 const DEPTH_MAX: usize = 65_536;
 /// Deepest nesting of the strict copy. The limit comes from `serde_json`, and bounds all recursion over parsed values.
 const STRICT_DEPTH_MAX: usize = 127;
-/// Maximum number of top-level members of a body, so that the positions take at most 10 MiB. OpenAI's and vLLM's
-/// schemas together have fewer than 120.
-pub(super) const MEMBERS_MAX: usize = 131_072;
+/// Maximum number of top-level members of a body. A waiting request keeps their positions, which no limit counts. OpenAI's and
+/// vLLM's schemas together have fewer than 120.
+pub(super) const MEMBERS_MAX: usize = 4_096;
 /// Maximum number of values in a body, without the numbers of [long lists](is_long_number_list). A value in a tree takes up to
 /// 500 bytes, so this many take 128 MiB. Each value of a chat is several tokens, so a chat of a million tokens has fewer.
 pub(super) const VALUES_MAX: usize = 262_144;
+/// A message or a tool counts as at least this many values, because converters add some.
+const ITEM_VALUES_MIN: usize = 3;
 /// A list of numbers up to this length in bytes counts like any other value.
 const SHORT_LIST_BYTES: usize = 64 * 1024;
 /// A number with fewer bytes than this and no exponent is in the range of floats.
@@ -271,12 +273,13 @@ impl<'a> Cursor<'a> {
             ..Stack::default()
         };
         loop {
+            let least = self.counts.values + ITEM_VALUES_MIN;
             if !take(self)? {
                 self.value_within(&mut stack)?;
             }
             ends.push(self.at);
             let numbers = std::mem::take(&mut self.counts.numbers);
-            self.count(numbers)?;
+            self.count(numbers.max(least.saturating_sub(self.counts.values)))?;
             if self.take_close(b']') {
                 return Ok(ends);
             }

@@ -406,6 +406,7 @@ mod tests {
             (r#""a":"#, "[]", VALUES_MAX - 1, ""),
             (r#""a":{"b":"#, "0", VALUES_MAX - 2, "}"),
             (r#""messages":"#, turn, (VALUES_MAX - 1) / 3, ""),
+            (r#""tools":"#, "{}", (VALUES_MAX - 1) / 3, ""),
         ] {
             assert!(scan(start, item, most, end).is_ok(), "{item}");
             let error = scan(start, item, most + 1, end).err();

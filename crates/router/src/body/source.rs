@@ -110,7 +110,11 @@ impl<'a> Source<'a> {
 impl Step<'_> {
     /// Converts the JSON text of one item.
     pub(super) fn convert(&self, item: &[u8], convert: impl FnOnce(Value) -> Conversion) -> Converted {
-        self.cached(item, || {
+        self.convert_named(self.name.then(item), item, convert)
+    }
+
+    fn convert_named(&self, key: Digest, item: &[u8], convert: impl FnOnce(Value) -> Conversion) -> Converted {
+        self.cached(key, || {
             let item = tree(item).unwrap_or_default();
             (Role::of(&item), convert(item))
         })
@@ -122,10 +126,11 @@ impl Step<'_> {
         items: impl IntoIterator<Item = &'i [u8]>,
         convert: impl Fn(Value) -> Option<Vec<Value>>,
     ) -> Option<Parts> {
-        let items = items.into_iter();
-        let mut parts = Vec::with_capacity(items.size_hint().0);
-        for item in items {
-            parts.extend(self.convert(item, |item| convert(item).into()).parts?);
+        // With the digests out of the way, the CPU waits for the memory of several lookups at once.
+        let items = Vec::from_iter(items.into_iter().map(|item| (self.name.then(item), item)));
+        let mut parts = Vec::with_capacity(items.len());
+        for (key, item) in items {
+            parts.extend(self.convert_named(key, item, |item| convert(item).into()).parts?);
         }
         Some(Parts(parts))
     }
@@ -136,7 +141,7 @@ impl Step<'_> {
         C: FnOnce(Vec<Value>) -> Vec<Value>,
     {
         let numbers: SmallVec<[[u8; 8]; 8]> = parts.iter().map(|part| part.number.to_le_bytes()).collect();
-        let combined = self.cached(numbers.as_flattened(), || {
+        let combined = self.cached(self.name.then(numbers.as_flattened()), || {
             let values = parts.iter().map(|part| part.json.clone()).collect();
             (Role::Other, Some(combine(values)).into())
         });
@@ -160,9 +165,8 @@ impl Step<'_> {
         Parts(combined)
     }
 
-    fn cached(&self, input: &[u8], make: impl FnOnce() -> (Role, Conversion)) -> Converted {
+    fn cached(&self, key: Digest, make: impl FnOnce() -> (Role, Conversion)) -> Converted {
         let Source { cache, new_bytes, .. } = self.source;
-        let key = self.name.then(input);
         if let Some(known) = cache.read(key, Converted::clone) {
             return known;
         }

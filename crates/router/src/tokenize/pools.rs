@@ -64,7 +64,9 @@ impl Tokenizers {
                     .by_pool
                     .iter()
                     .filter(|entry| entry.0 == pool.name && fits(&entry.2));
-                let inherited = others.find_map(|entry| entry.1.inherited()).unwrap_or_else(|| self.unloaded());
+                let inherited = others
+                    .find_map(|entry| entry.1.inherited())
+                    .unwrap_or_else(|| self.unloaded());
                 drop(others);
                 self.by_pool.insert(
                     pool.variant,

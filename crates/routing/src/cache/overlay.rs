@@ -13,11 +13,11 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
-use slotmap::SlotMap;
+use slotmap::{Key, SlotMap};
 use smallvec::SmallVec;
 
 use crate::ids::{RouterName, Slot};
-use crate::{Media, Micros};
+use crate::{Media, Micros, seeded_random};
 
 /// Blocks between two stored keys of a prompt. With blocks of 16 tokens, a stride is 128 tokens or a few milliseconds
 /// of prefill.
@@ -106,12 +106,35 @@ impl OverlayEntry {
     }
 }
 
+/// The entries that have one key.
+#[derive(Debug, Default)]
+struct Holders {
+    ids: SmallVec<[OverlayId; 2]>,
+    /// A hash of the set. Lookups compare it in place of `ids`, whose memory the CPU rarely has cached.
+    hash: u64,
+}
+
+impl Holders {
+    /// Notes that `id` was added or removed.
+    fn toggle(&mut self, id: OverlayId) {
+        self.hash ^= seeded_random::mix(id.data().as_ffi());
+    }
+}
+
+/// Consecutive stored keys of a prompt that have the same entries.
+struct Run<'a> {
+    /// The depths of the first and the last key, in blocks.
+    first: u32,
+    last: u32,
+    ids: &'a [OverlayId],
+}
+
 /// A set of speculative prefixes, by block key.
 #[derive(Debug, Default)]
 pub struct Overlay {
     limits: OverlayLimits,
     entries: SlotMap<OverlayId, OverlayEntry>,
-    by_key: ByKey<SmallVec<[OverlayId; 2]>>,
+    by_key: ByKey<Holders>,
     by_expiry: BTreeSet<(Micros, OverlayId)>,
     by_router: BTreeMap<RouterName, BTreeSet<OverlayId>>,
     keys: usize,
@@ -272,9 +295,10 @@ impl Overlay {
         self.entries_of[at] += 1;
         for key in &prefix.keys {
             let list = self.by_key.entry(*key).or_default();
-            if list.len() < MAX_PER_KEY && list.last() != Some(&id) {
-                self.duplicates[at] += duplicates(&self.entries, list, id, prefix.ready);
-                list.push(id);
+            if list.ids.len() < MAX_PER_KEY && list.ids.last() != Some(&id) {
+                self.duplicates[at] += duplicates(&self.entries, &list.ids, id, prefix.ready);
+                list.ids.push(id);
+                list.toggle(id);
             }
         }
         Some(id)
@@ -285,12 +309,13 @@ impl Overlay {
         let Some(prefix) = self.entries.get(id) else { return };
         for key in &prefix.keys {
             let Some(list) = self.by_key.get_mut(key) else { continue };
-            if let Some(at) = list.iter().position(|other| *other == id) {
+            if let Some(at) = list.ids.iter().position(|other| *other == id) {
                 let sum = &mut self.duplicates[prefix.slot.at()];
-                *sum = sum.saturating_sub(duplicates(&self.entries, list, id, prefix.ready));
-                list.remove(at);
+                *sum = sum.saturating_sub(duplicates(&self.entries, &list.ids, id, prefix.ready));
+                list.ids.remove(at);
+                list.toggle(id);
             }
-            if list.is_empty() {
+            if list.ids.is_empty() {
                 self.by_key.remove(key);
             }
         }
@@ -323,7 +348,7 @@ impl Overlay {
             return;
         };
         let lists = prefix.keys.iter().filter_map(|key| self.by_key.get(key));
-        for list in lists.filter(|list| list.contains(&id)) {
+        for list in lists.map(|list| &list.ids).filter(|list| list.contains(&id)) {
             let [before, after] = [false, true].map(|is_ready| duplicates(&self.entries, list, id, is_ready));
             self.duplicates[prefix.slot.at()] = self.duplicates[prefix.slot.at()].saturating_sub(before - after);
         }
@@ -332,7 +357,8 @@ impl Overlay {
 
     /// Whether a slot has computed the block with this key for an entry that expires by `time`.
     pub(crate) fn is_ready_until(&self, slot: Slot, key: BlockKey, time: Micros) -> bool {
-        let mut entries = self.by_key.get(&key).into_iter().flatten().map(|id| &self.entries[*id]);
+        let ids = self.by_key.get(&key).into_iter().flat_map(|list| &list.ids);
+        let mut entries = ids.map(|id| &self.entries[*id]);
         entries.any(|prefix| prefix.slot == slot && prefix.ready && prefix.expires <= time)
     }
 
@@ -397,23 +423,33 @@ impl Overlay {
         all.filter(|prefix| prefix.router.is_none())
     }
 
-    /// Finds each worker's deepest key of a request. A key stands for all earlier blocks, also if no entry has theirs.
-    pub(crate) fn look_up_deepest(&self, keys: &[BlockKey], out: &mut SpeculativeBlocks) {
-        out.clear();
+    /// Calls `each` for the runs of a prompt's keys that have entries. Each turn of a conversation is an entry, so runs are long.
+    fn for_each_run(&self, keys: &[BlockKey], mut each: impl FnMut(Run<'_>)) {
         if self.by_expiry.is_empty() {
             return;
         }
+        // A loop of its own lets the CPU wait for the memory of several keys at once.
         let strided = keys.iter().skip(STRIDE as usize - 1).step_by(STRIDE as usize);
-        let lists = Vec::from_iter(strided.map(|key| self.by_key.get(key).map_or(&[][..], |list| list)));
+        let lists = Vec::from_iter(strided.map(|key| self.by_key.get(key)));
 
-        // Each turn of a conversation is an entry, so long runs of keys have the same entries. Only the end of a run counts.
-        let mut blocks = 0;
-        for run in lists.chunk_by(|a, b| a == b) {
-            blocks += run.len() as u32 * STRIDE;
-            for id in run[0] {
-                out.raise(self.entries[*id].slot, Computed { blocks, before: 0 });
+        let mut last = 0;
+        for run in lists.chunk_by(|a, b| a.map(|list| list.hash) == b.map(|list| list.hash)) {
+            let first = last + STRIDE;
+            last += run.len() as u32 * STRIDE;
+            if let Some(Holders { ids, .. }) = run[0] {
+                each(Run { first, last, ids });
             }
         }
+    }
+
+    /// Finds each worker's deepest key of a request. A key stands for all earlier blocks, also if no entry has theirs.
+    pub(crate) fn look_up_deepest(&self, keys: &[BlockKey], out: &mut SpeculativeBlocks) {
+        out.clear();
+        self.for_each_run(keys, |Run { last: blocks, ids, .. }| {
+            for id in ids {
+                out.raise(self.entries[*id].slot, Computed { blocks, before: 0 });
+            }
+        });
     }
 
     /// Finds the speculative blocks of a request with these `keys`. `committed` returns how many leading blocks a
@@ -423,23 +459,19 @@ impl Overlay {
     /// cached are removed.
     pub(crate) fn look_up(&mut self, keys: &[BlockKey], committed: impl Fn(Slot) -> u32, out: &mut SpeculativeBlocks) {
         out.clear();
-        if self.by_expiry.is_empty() {
-            return;
-        }
         let mut confirmed = SmallVec::<[OverlayId; 4]>::new();
-        for at in (STRIDE as usize - 1..keys.len()).step_by(STRIDE as usize) {
-            for id in self.by_key.get(&keys[at]).into_iter().flatten() {
+        self.for_each_run(keys, |Run { first, last, ids }| {
+            for id in ids {
                 let prefix = &self.entries[*id];
-                let depth = at as u32 + 1;
                 let held = committed(prefix.slot);
                 if held >= prefix.end() {
                     confirmed.extend((!confirmed.contains(id)).then_some(*id));
-                } else if held.max(out.blocks(prefix.slot)) + STRIDE >= depth {
+                } else if held.max(out.blocks(prefix.slot)) + STRIDE >= first {
                     let before = if prefix.ready { u32::MAX } else { prefix.first * STRIDE };
-                    out.raise(prefix.slot, Computed { blocks: depth, before });
+                    out.raise(prefix.slot, Computed { blocks: last, before });
                 }
             }
-        }
+        });
         confirmed.into_iter().rev().for_each(|id| self.withdraw(id));
     }
 }
