@@ -45,21 +45,45 @@ pub(crate) struct Encoder {
 /// request.
 const WARM_UP_REPEATS: usize = 400;
 
-impl Encoder {
-    /// Creates the encoders of a tokenizer file, including the special tokens from the configuration.
-    pub fn new(files: &Files, fast: bool) -> Result<(Self, Splitter), String> {
+/// The reference encoder of a tokenizer file, including the special tokens from the configuration.
+pub(crate) struct Configured {
+    reference: Tokenizer,
+    /// Whether the configuration has changed the file's added tokens.
+    changed: bool,
+    /// Sorted by id.
+    pub added: Vec<(Token, AddedToken)>,
+}
+
+impl Configured {
+    pub fn new(files: &Files) -> Result<Self, String> {
         let mut reference = Tokenizer::from_bytes(&files.tokenizer).map_err(|e| e.to_string())?;
         reference.with_truncation(None).map_err(|e| e.to_string())?;
         reference.with_padding(None);
         let changed = add_configured(&mut reference, files)?;
+        let mut added = Vec::from_iter(reference.get_added_tokens_decoder());
+        added.sort_by_key(|(id, _)| *id);
+        Ok(Self {
+            reference,
+            changed,
+            added,
+        })
+    }
+}
+
+impl Encoder {
+    /// Creates the encoders of a tokenizer file.
+    pub fn new(configured: Configured, files: &Files, fast: bool) -> Result<(Self, Splitter), String> {
+        let Configured {
+            reference,
+            changed,
+            added,
+        } = configured;
         let mut file: Value = if changed {
             serde_json::from_str(&reference.to_string(false).map_err(|e| e.to_string())?)
         } else {
             serde_json::from_slice(&files.tokenizer)
         }
         .map_err(|e| e.to_string())?;
-        let mut added: Vec<(Token, AddedToken)> = reference.get_added_tokens_decoder().into_iter().collect();
-        added.sort_by_key(|(id, _)| *id);
         let splitter = Splitter::new(&file, &added);
         let (before, after) = special_tokens_around(&reference)?;
         let entry_chars_max = reference

@@ -34,6 +34,7 @@ mod sglang;
 mod shared;
 mod small_map;
 mod template;
+mod words;
 
 pub use cache::{Cache, CacheStats};
 pub use detokenizer::{Detokenizer, Piece};

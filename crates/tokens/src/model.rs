@@ -16,6 +16,7 @@ use crate::sample::{SampleReport, Samples};
 use crate::segments::Segment;
 use crate::shared::{Shared, Vocabulary};
 use crate::template::Templates;
+use crate::words::has_huge_word;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -238,7 +239,7 @@ impl ModelTokens {
 
             if let Some(terms) = &mut terms {
                 let too_large = segment.len() > UNSPLIT_BYTES_MAX && encoder.pipeline() != Pipeline::Fast;
-                if too_large || !(terms.keep_going)(segment.len()) {
+                if too_large || has_huge_word(segment) || !(terms.keep_going)(segment.len()) {
                     return Ok(false);
                 }
             }

@@ -3,18 +3,18 @@
 use crate::Token;
 use crate::cache::{Cache, CacheStats};
 use crate::digest::Digest;
-use crate::encoder::Encoder;
+use crate::encoder::{Configured, Encoder};
 use crate::files::Files;
 use crate::segments::Splitter;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 /// Models that are loaded with the same value share their vocabularies and one cache.
 #[derive(Debug)]
 pub struct Shared {
-    /// By the digest of their files. Locked while one is built: equal ones are then built once, and only one file is parsed
+    /// By the digest of their files, and by that of the tokens which these files add. Locked while one is built: equal ones are then built once, and only one file is parsed
     /// at a time.
     vocabularies: Mutex<HashMap<Digest, Weak<Vocabulary>>>,
     /// The number of vocabularies that were ever built.
@@ -52,7 +52,7 @@ impl Shared {
     /// The number of different vocabularies in use.
     pub fn vocabularies(&self) -> usize {
         let all = self.vocabularies.lock();
-        all.values().filter(|known| known.strong_count() > 0).count()
+        HashSet::<u64>::from_iter(all.values().filter_map(|known| Some(known.upgrade()?.number))).len()
     }
 
     /// The vocabulary of these files. First applies the tokenizer's class to them, if `by_class` is set.
@@ -62,13 +62,21 @@ impl Shared {
             files.follow_class();
         }
         // The tokens' own `Hash` ignores their flags.
-        let options = format!("{:?}", (fast, &files.added, &files.special));
-        let key = Digest::default().then(&files.tokenizer).then(options.as_bytes());
+        let file = Digest::default().then(&files.tokenizer).then_value(&fast);
+        let key = file.then(format!("{:?}", (&files.added, &files.special)).as_bytes());
         if let Some(known) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(known);
         }
 
-        let (encoder, splitter) = Encoder::new(files, fast)?;
+        // Fine-tunes often give another role to a token that is special anyway.
+        let configured = Configured::new(files)?;
+        let effect = file.then(format!("{:?}", configured.added).as_bytes());
+        if let Some(known) = all.get(&effect).and_then(Weak::upgrade) {
+            all.insert(key, Arc::downgrade(&known));
+            return Ok(known);
+        }
+
+        let (encoder, splitter) = Encoder::new(configured, files, fast)?;
         let vocabulary = Arc::new(Vocabulary {
             encoder,
             splitter,
@@ -76,7 +84,7 @@ impl Shared {
             has_mismatch: AtomicBool::new(false),
         });
         all.retain(|_, known| known.strong_count() > 0);
-        all.insert(key, Arc::downgrade(&vocabulary));
+        all.extend([key, effect].map(|key| (key, Arc::downgrade(&vocabulary))));
         Ok(vocabulary)
     }
 }

@@ -15,7 +15,7 @@ pub(crate) use templates::{CALL_ARGUMENTS, Templates};
 use crate::error::ChatError;
 use crate::format::{self, ContentFormat};
 use crate::options::WallClock;
-use crate::passes::Marks;
+use crate::passes::{KeptItem, Marks};
 use crate::small_map::mapping;
 use minijinja::machinery;
 use minijinja::syntax::SyntaxConfig;
@@ -84,6 +84,7 @@ impl Template {
         environment.set_undefined_behavior(UndefinedBehavior::Lenient);
         environment.set_fuel(Some(fuel));
         environment.add_filter("tojson", json::tojson);
+        environment.add_test("sameas", is_same);
         environment.add_function("raise_exception", raise_exception);
         let clock = clock.clone();
         environment.add_function("strftime_now", move |format: &str| time::strftime(format, &(clock.0)()));
@@ -177,6 +178,15 @@ fn client_error(error: &Error) -> ChatError {
     ChatError::Template {
         reason: format!("{}{line}", error.kind()),
     }
+}
+
+/// The test `sameas`. Equal messages are one kept object, so only an engine can tell whether two are the same message.
+fn is_same(value: &Value, other: &Value) -> Result<bool, Error> {
+    let is_same = minijinja::tests::is_sameas(value, other);
+    if is_same && KeptItem::of(value).is_some() {
+        return Err(Error::new(ErrorKind::InvalidOperation, "identity of a kept item"));
+    }
+    Ok(is_same)
 }
 
 /// An error raised by `raise_exception`.

@@ -22,6 +22,8 @@ pub(crate) struct FullChat {
     pub had_inline_system: bool,
     /// Length of the texts that the router hasn't seen before, in bytes.
     pub new_bytes: usize,
+    /// Counts this chat against a limit of memory, until the chat is dropped.
+    pub memory: Option<std::sync::Arc<dyn std::any::Any + Send + Sync>>,
 }
 
 impl FullChat {

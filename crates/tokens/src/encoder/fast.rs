@@ -4,7 +4,17 @@ use crate::Token;
 use crate::segments::Splitter;
 use fastokens::AddedTokenPolicy;
 use serde_json::Value;
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// `fastokens` adds each new word to a table of the thread, and doubles that table up to 140 MiB. A new word has at least two ids.
+/// So the words of this many ids still fit into the first table of a vocabulary with 150,000 entries.
+const IDS_PER_TABLE: usize = 480_000;
+
+thread_local! {
+    /// The ids that this thread has computed since its tables were new.
+    static COMPUTED: Cell<usize> = const { Cell::new(0) };
+}
 
 /// Encodes the segments of one splitter.
 pub(super) struct Fast {
@@ -38,7 +48,14 @@ impl Fast {
             true => self.encode_around_digits(segment),
             false => self.encode_piece(segment),
         };
-        catch_unwind(AssertUnwindSafe(encode)).ok()?
+        let ids = catch_unwind(AssertUnwindSafe(encode)).ok()??;
+        COMPUTED.set(COMPUTED.get() + ids.len());
+        if COMPUTED.get() > IDS_PER_TABLE {
+            COMPUTED.set(0);
+            // The library has no other way to free the tables of a thread that goes on.
+            fastokens::models::bpe::__bench_reset_thread_caches();
+        }
+        Some(ids)
     }
 
     fn encode_around_digits(&self, text: &str) -> Option<Vec<Token>> {

@@ -71,7 +71,9 @@ impl Writer<'_, '_, '_> {
         if depth > DEPTH_MAX {
             return Err(bad("nested too deeply for tojson"));
         }
-        self.state.consume_fuel(1)?;
+        // Indentation makes deep values many times as long, so it counts too.
+        let indented = self.indent.as_ref().map_or(0, |indent| depth * indent.len());
+        self.state.consume_fuel(1 + indented as u64 / 4)?;
         match value.kind() {
             ValueKind::None => self.out.push_str("null"),
             ValueKind::Bool => self.out.push_str(if value.is_true() { "true" } else { "false" }),

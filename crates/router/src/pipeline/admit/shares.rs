@@ -19,8 +19,8 @@ use super::rejections::Rejections;
 use crate::config::Config;
 use crate::error::ApiError;
 
-/// Longest wait for a share of a tokenizer. The client gets no keep-alive meanwhile.
-const TOKENIZER_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Longest wait for a share of a [`Resource`]. The client gets no keep-alive meanwhile.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Number of gates from which the unused ones are removed.
 const GATES_KEPT: usize = 1_024;
 
@@ -28,13 +28,22 @@ const GATES_KEPT: usize = 1_024;
 pub(crate) struct Shares {
     sizes: BTreeMap<Limit, AtomicU64>,
     used: Mutex<Usage>,
-    /// A gate admits a group's share of a tokenizer's threads. The key is the tokenizer, the group and that share.
-    gates: Mutex<BTreeMap<(u64, Group, u64), Arc<Semaphore>>>,
+    /// A gate admits a group's share of a resource. The key is the resource, with that share as its size, and the group.
+    gates: Mutex<BTreeMap<(Resource, Group), Arc<Semaphore>>>,
     pub rejections: Rejections,
 }
 
 /// Has no entry for a group that uses nothing, so the open requests bound the size.
 type Usage = BTreeMap<(Limit, Group), u64>;
+
+/// Something that requests use only briefly, so that a wait for it is better than a rejection.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Resource {
+    pub limit: Limit,
+    /// Tells the resources of one limit apart.
+    pub number: u64,
+    pub size: u32,
+}
 
 /// An amount of a limit, which is used until this is dropped.
 pub(crate) struct Portion {
@@ -113,39 +122,53 @@ impl Shares {
         party.yields() && self.used.lock().contains_key(&(Limit::QueuePlaces, smallest))
     }
 
-    /// Waits until a request is within its party's share of a `tokenizer` that serves `threads` requests at once. An
-    /// encode is short, so a wait is better than a rejection.
+    /// Waits until a request is within its party's share of a `tokenizer` that serves `threads` requests at once.
     pub(crate) async fn tokenizer_turn(
         &self,
         party: &Party,
         tokenizer: u64,
         threads: usize,
     ) -> Result<Vec<OwnedSemaphorePermit>, ApiError> {
-        let gates = self.gates_of(party, tokenizer, threads as u64);
+        let threads = Resource {
+            limit: Limit::Tokenizer,
+            number: tokenizer,
+            size: u32::try_from(threads).unwrap_or(u32::MAX),
+        };
+        self.turn(party, threads, 1).await
+    }
+
+    /// Waits until an `amount` is within a party's share of a resource. A larger amount than that share takes all of it.
+    pub(super) async fn turn(
+        &self,
+        party: &Party,
+        resource: Resource,
+        amount: u32,
+    ) -> Result<Vec<OwnedSemaphorePermit>, ApiError> {
+        let gates = self.gates_of(party, resource);
         let entering = async {
             let mut permits = Vec::new();
             // The smallest group first, so that only a few of its requests wait ahead of other groups.
-            for gate in gates.into_iter().rev() {
-                permits.extend(gate.acquire_owned().await.ok());
+            for (gate, size) in gates.into_iter().rev() {
+                permits.extend(gate.acquire_many_owned(amount.min(size)).await.ok());
             }
             permits
         };
-        let entered = tokio::time::timeout(TOKENIZER_WAIT_MAX, entering).await;
-        entered.map_err(|_| self.rejections.reject(party, Limit::Tokenizer))
+        let entered = tokio::time::timeout(WAIT_MAX, entering).await;
+        entered.map_err(|_| self.rejections.reject(party, resource.limit))
     }
 
-    fn gates_of(&self, party: &Party, tokenizer: u64, mut room: u64) -> Vec<Arc<Semaphore>> {
+    /// The gates of the party's groups that must leave room, with their sizes.
+    fn gates_of(&self, party: &Party, mut share: Resource) -> Vec<(Arc<Semaphore>, u32)> {
         let mut gates = self.gates.lock();
         if gates.len() >= GATES_KEPT {
             gates.retain(|_, gate| Arc::strong_count(gate) > 1);
         }
         let mut own = Vec::new();
         for (group, _) in party.groups().into_iter().filter(|(_, yields)| *yields) {
-            room = share_of(room).max(1);
-            let gate = gates.entry((tokenizer, group, room));
-            own.push(Arc::clone(
-                gate.or_insert_with(|| Arc::new(Semaphore::new(room as usize))),
-            ));
+            share.size = share_of(share.size.into()).max(1) as u32;
+            let gate = gates.entry((share, group));
+            let gate = gate.or_insert_with(|| Arc::new(Semaphore::new(share.size as usize)));
+            own.push((Arc::clone(gate), share.size));
         }
         own
     }

@@ -14,6 +14,7 @@ use crate::body::{Chat, Content, Fields, FullChat, PromptInput, ScannedBody, Sou
 use crate::error::ApiError;
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
+use crate::pipeline::admit::reading_memory::Reserved;
 use crate::tokenize::conversion::Converters;
 use crate::tokenize::from_engine::Original;
 use crate::tokenize::pools::{Tokenizers, kind_of};
@@ -43,6 +44,8 @@ pub(super) struct Reader<'a> {
     pub body: &'a ScannedBody,
     /// The name of the request's tenant.
     pub tenant: Option<&'a str>,
+    /// Each chat shares it, because an encode can outlast its request.
+    pub memory: Option<Arc<Reserved>>,
     pub job: Job,
 }
 
@@ -199,7 +202,9 @@ impl Reader<'_> {
             rules: self.pool.chat_rules,
             tokens: tokens.as_deref(),
         };
-        converters.chat(self.endpoint, &self.source(&converters).up_to(items))
+        let mut chat = converters.chat(self.endpoint, &self.source(&converters).up_to(items))?;
+        chat.memory = self.memory.clone().map(|memory| memory as _);
+        Some(chat)
     }
 
     fn source(&self, converters: &Converters<'_>) -> Source<'_> {

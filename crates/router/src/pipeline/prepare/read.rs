@@ -164,7 +164,11 @@ impl Preparer {
         }
         let has_prompt = fields.chat.is_some() || fields.prompt.is_some();
         let reading_bytes = if has_prompt { reading.body.reading_bytes() } else { 0 };
-        let _memory = self.reading_memory.take(reading_bytes).await;
+        let memory = self
+            .reading_memory
+            .take(&self.shares, reading.party, reading_bytes)
+            .await?;
+        let memory = (!memory.is_empty()).then(|| Arc::new(memory));
         let max = target.max_model_len();
         if let Some(ids) = fields.chat_ids
             && pool.all_can(|dialect| dialect.accepts.chat_ids)
@@ -180,6 +184,7 @@ impl Preparer {
             endpoint: parsed.endpoint,
             body: reading.body,
             tenant,
+            memory,
             job: Job {
                 scope: scope_of(tenant, &parsed.salt),
                 tokens_max: if truncates { None } else { max },
