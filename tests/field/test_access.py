@@ -1,6 +1,7 @@
 """Who gets in with default settings: clients, operators, tenants and web pages."""
 
 import json
+import re
 import signal
 
 import client
@@ -197,6 +198,21 @@ def test_foreign_page_is_no_operator(today, headers, is_foreign):
         assert (response.status == 403 and b"foreign_origin" in response.body) == is_foreign, (path, str(response))
     is_allowed = not is_foreign or headers["origin"] == "https://chat.example"
     assert client.post(f"{router.url}/v1/fault_tolerance/apply", {}, headers | {MARK: "1"}).status == (200 if is_allowed else 403)
+
+
+def test_console_loads_behind_a_proxy_without_tls(today):
+    router = today.router([Recording()])
+    proxied = {"origin": "http://console.example"}
+    script = re.search(r'src="(console/[^"]+)"', client.send("GET", f"{router.url}/cairn/console").body.decode())[1]
+    assert client.send("GET", f"{router.url}/cairn/{script}", b"", proxied).status == 200
+    assert client.send("GET", f"{router.url}/cairn/status", b"", proxied).status == 403
+
+
+def test_section_of_a_hosted_model_has_no_finding(today):
+    pools = [{"name": "hosted", "ignored_salt": "accept"}, {"name": "typo"}]
+    router = today.router([Recording()], pool=pools, pass_through_url=Recording().url)
+    findings = json.loads(client.send("GET", f"{router.url}/cairn/status").body)["findings"]
+    assert {finding["pool"] for finding in findings if finding["check"] in ("unmatched_setting", "no_engine")} == {"typo"}
 
 
 def test_tenants_get_only_known_and_named_paths(today):

@@ -510,7 +510,7 @@ checks! {
         AdapterVersions = "adapter_versions" [Error] {
             meaning: "Engines have loaded an adapter of the same name from different paths, so its requests get status 503.",
             threshold: format!("The paths still differ {} after the last change.", millis(limit::ADAPTER_UPDATE_MS)),
-            remedy: "Load the right version through a router, which then keeps it on all engines.",
+            remedy: "Unload the adapter through a router, and load the right version there. Routers then keep it on all engines.",
         }
         AdapterMissing = "adapter_missing" [Warning] {
             meaning: "An engine lacks an adapter, and the router can't load it there.",

@@ -248,7 +248,13 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     }
     warn_of_unusable_nodes(config, &credentials);
     check_sources(config)?;
-    let (_, files) = build(config.clone(), &credentials)?;
+    let (front, files) = build(config.clone(), &credentials)?;
+    let live = &front.cluster.live;
+    if live.tenants.clients() == Clients::Tenants {
+        live.mark
+            .check()
+            .map_err(|problem| StartError::file("data_dir", problem))?;
+    }
     for (i, problem) in files.iter().flat_map(FileSource::tolerated_problems).enumerate() {
         ConfigWarning::new(format!("tenants, problem {}", i + 1), problem, "the other tenants work").report();
     }

@@ -59,8 +59,8 @@ impl Config {
         }
 
         let problem = "other hosts can reach this router, and it would serve every client; add a [[tenant]], set \
-                       engine_api_key_file, security.tls_client_ca_file or pass_through_checks_keys = true, or set open = true to \
-                       serve everybody";
+                       engine_api_key_file, security.tls_client_ca_file or, with a top-level pass_through_url, \
+                       pass_through_checks_keys = true, or set open = true to serve everybody";
         Err(ConfigError::new("open", problem.into()))
     }
 

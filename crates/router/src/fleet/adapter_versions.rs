@@ -64,7 +64,7 @@ pub(crate) fn check<'a>(
         let is_conflict = |from_ms| !is_routed_here || from_ms < crate::runtime::now_ms();
         if version.conflict_ms.is_some_and(is_conflict) || *first.get_or_insert(&version.path) != &version.path {
             let message = "engines have loaded this adapter from different paths, so they could answer with different weights; \
-                           have the operator load the right version through a router";
+                           have the operator unload it through a router, and load the right version there";
             return Err(ApiError::unavailable("adapter_conflict", message));
         }
     }

@@ -26,7 +26,7 @@ use crate::front::origin_form::to_origin_form;
 use crate::front::websocket;
 use crate::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::operator::readiness::{ready, ready_without_engines};
-use crate::operator::{adapters, endpoints};
+use crate::operator::{adapters, console, endpoints};
 use crate::pipeline::admit::ConnectionPortion;
 use crate::pipeline::admit::rejections::SHARE_EXCEEDED;
 use crate::pipeline::prepare::{Clearance, RequestHead};
@@ -209,11 +209,12 @@ async fn dispatch(
 /// The error for a web page that isn't the router's own, at a path that may administer something. A browser sends such a
 /// page's `text/plain` POST without asking, and with its user's place in the network.
 fn reject_foreign_page(front: &Front, route: Route, parts: &http::request::Parts) -> Option<ApiError> {
-    if !is_from_foreign_page(&parts.headers) {
+    let path = parts.uri.path();
+    // Browsers send `Origin` for the console's scripts. Behind a proxy without TLS, nothing shows that it is the page's own.
+    if !is_from_foreign_page(&parts.headers) || (parts.method == Method::GET && console::has_asset(path)) {
         return None;
     }
 
-    let path = parts.uri.path();
     let is_for_operators = route == Route::AllEngines || path.starts_with("/cairn/") || path == "/metrics";
     let is_allowed = || cors::allowed_origin(&front.config.cors_origins, &parts.headers).is_some();
     let message = if is_for_operators {

@@ -4,6 +4,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+
 use crate::config::Config;
 
 /// The mark's name in `data_dir`, and the end of its name next to the configuration file.
@@ -69,13 +72,29 @@ impl Mark {
             return Ok(());
         }
 
-        let mut failures = Vec::new();
-        for mark in self.paths.iter().filter(|mark| !mark.exists()) {
-            if let Err(error) = write(mark) {
-                failures.push(format!("{}: {error}", mark.display()));
+        self.try_each(write)
+    }
+
+    /// Whether [`Self::record`] could succeed. Writes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::record`].
+    pub(crate) fn check(&self) -> Result<(), String> {
+        self.try_each(|mark| {
+            let directory = mark.parent().filter(|directory| directory != &Path::new(""));
+            match access(directory.unwrap_or(Path::new(".")), Access::WRITE_OK) {
+                // A router makes its `data_dir` when it starts.
+                Ok(()) | Err(Errno::NOENT) => Ok(()),
+                Err(error) => Err(error.into()),
             }
-        }
-        if self.is_marked() || !self.needs_mark {
+        })
+    }
+
+    fn try_each(&self, write: impl Fn(&Path) -> std::io::Result<()>) -> Result<(), String> {
+        let missing = self.paths.iter().filter(|mark| !mark.exists());
+        let failure = |mark: &PathBuf| write(mark).err().map(|error| format!("{}: {error}", mark.display()));
+        let failures = Vec::from_iter(missing.filter_map(failure));
+        if failures.len() < self.paths.len() || !self.needs_mark {
             return Ok(());
         }
         Err(format!(
@@ -128,6 +147,19 @@ mod tests {
         mark.begin(true);
         mark.record().unwrap();
         assert!(mark.keeps_closed());
+    }
+
+    #[test]
+    fn check_finds_that_no_place_is_writable() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        let nowhere = file.join("below/router.toml");
+        assert!(mark(Path::new(""), &nowhere, "127.0.0.1:1").check().is_err());
+
+        let mark = mark(dir.path(), &nowhere, "127.0.0.1:1");
+        mark.check().unwrap();
+        assert!(!mark.keeps_closed());
     }
 
     #[test]

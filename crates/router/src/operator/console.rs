@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-pub(crate) use assets::serve as serve_asset;
+pub(crate) use assets::{has as has_asset, serve as serve_asset};
 
 use crate::error::ApiError;
 use crate::metrics::history::STEP;

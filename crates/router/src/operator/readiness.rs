@@ -67,7 +67,7 @@ fn has_engine(fleet: &Fleet) -> Result<(), String> {
     let serves = |(pool, worker): (&Arc<Pool>, &Worker)| pool.is_known() && worker.engine.serves();
     if !fleet.workers().any(serves) {
         if fleet.workers().any(|(_, worker)| worker.engine.refuses_key()) {
-            return Err("the engines require an API key; set `engine_api_key_file`".into());
+            return Err("the engines require an API key, and the router has none that they accept; put only that key into `engine_api_key_file`".into());
         }
         if fleet
             .workers()

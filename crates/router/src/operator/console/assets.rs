@@ -62,6 +62,12 @@ static FILES: [(&str, &str, &[u8]); 25] = [
     ("/vendor/NOTICE", TEXT, include_bytes!("../../../console/vendor/NOTICE")),
 ];
 
+/// Whether a path is one of the console's files, which are equal on all routers.
+pub(crate) fn has(path: &str) -> bool {
+    let name = path.strip_prefix("/cairn/console");
+    FILES.iter().any(|(file, _, _)| Some(*file) == name)
+}
+
 /// Serves a file of the console; `None` if the request is for something else.
 ///
 /// The files are the same for everyone and say nothing about the cluster. So a browser gets the files without a token,

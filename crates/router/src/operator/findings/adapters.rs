@@ -30,7 +30,7 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
                 ERROR,
                 Check::AdapterVersions,
                 problem,
-                "load the right version through a router, which then keeps it on all engines",
+                "unload the adapter through a router, and load the right version there; routers then keep it on all engines",
             );
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cairn_checks::Check;
 
 use super::list::{ERROR, Findings, NOTE, WARNING};
-use crate::config::{Config, QueueConfig, TenantConfig};
+use crate::config::{Config, IgnoredSalt, QueueConfig, TenantConfig};
 use crate::fleet::Fleet;
 use crate::live::Sections;
 use crate::operator::Operator;
@@ -26,8 +26,15 @@ pub(super) fn check(operator: &Operator, fleet: &Fleet, findings: &mut Findings)
         }
     }
     findings.all.extend(of_tenants.all.into_iter().take(OF_TENANTS_MAX));
-    of_absent_pools(fleet, &fate(config, &sections.queue), findings);
-    of_sections(fleet, &sections, knows_all, findings);
+    // Such a section is how tenants get a model that only the other router has.
+    let accepting = sections
+        .pools
+        .iter()
+        .filter(|pool| pool.ignored_salt == IgnoredSalt::Accept);
+    let hosted = accepting.filter(|_| !config.pass_through_url.is_empty());
+    let hosted = BTreeSet::from_iter(hosted.map(|pool| pool.name.as_str()));
+    of_absent_pools(fleet, &fate(config, &sections.queue), &hosted, findings);
+    of_sections(fleet, &sections, knows_all, &hosted, findings);
     for (alias, name) in &sections.aliases {
         let (Some(served), Some(meant)) = (fleet.meaning(alias), fleet.meaning(name)) else {
             continue;
@@ -71,12 +78,13 @@ pub(super) fn fate(config: &Config, queue: &QueueConfig) -> String {
     text + ", and then get status 503"
 }
 
-fn of_absent_pools(fleet: &Fleet, fate: &str, findings: &mut Findings) {
+fn of_absent_pools(fleet: &Fleet, fate: &str, hosted: &BTreeSet<&str>, findings: &mut Findings) {
     let has_engines = |name: &str| fleet.model(name).is_some_and(|target| !target.pool.workers.is_empty());
     let absent = fleet
         .known
         .iter()
-        .filter(|(name, pool)| name == pool && !has_engines(name));
+        .filter(|(name, pool)| name == pool && !has_engines(name))
+        .filter(|(name, _)| !hosted.contains(name.as_str()) || fleet.workers().next().is_none());
     // Next to other models, a model may be retired or scaled to zero.
     let severity = if fleet.workers().next().is_none() { ERROR } else { NOTE };
     for pool in absent.map(|(_, pool)| pool).collect::<BTreeSet<_>>() {
@@ -91,14 +99,14 @@ fn of_absent_pools(fleet: &Fleet, fate: &str, findings: &mut Findings) {
     }
 }
 
-fn of_sections(fleet: &Fleet, sections: &Sections, knows_all: bool, findings: &mut Findings) {
+fn of_sections(fleet: &Fleet, sections: &Sections, knows_all: bool, hosted: &BTreeSet<&str>, findings: &mut Findings) {
     for section in &fleet.sections {
         let (name, keys) = (
             &section.name,
             Vec::from_iter(section.ignored.iter().copied()).join(", "),
         );
         findings.pool.clone_from(&section.pools[0]);
-        if !section.was_served && fleet.workers().next().is_some() {
+        if !section.was_served && !hosted.contains(name.as_str()) && fleet.workers().next().is_some() {
             let may_start = sections.queue.wait_for_engine_ms > 0 || !knows_all;
             findings.add(
                 if may_start { NOTE } else { WARNING },

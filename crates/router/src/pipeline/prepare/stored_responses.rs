@@ -67,7 +67,8 @@ pub(crate) fn check_owner(tenant: &str, path: &str, body: &ScannedBody) -> Resul
             StatusCode::NOT_FOUND,
             "invalid_request_error",
             "response_not_found",
-            "this tenant has no stored response with that id; send the key of the tenant that created the response",
+            "this tenant has no stored response with that id; send the key of the tenant that created the response. If its server \
+             chose the id by itself, no tenant owns it: send the whole conversation instead",
         ));
     }
     Ok(())
