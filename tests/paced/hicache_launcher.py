@@ -2,9 +2,12 @@
 
 It replaces what needs a GPU: pinning, streams, and the two kernels that copy between device and host memory. The cache's tree, its
 controller, the storage backends and the events stay SGLang's.
+
+An engine with `--load-format=auto` isn't paced: it loads the weights at its `--model-path`, and computes with them.
 """
 
 import importlib
+import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -64,6 +67,11 @@ def copy_on_cpu() -> None:
 def run_engine(engine: ModuleType, model: Path, settings: Settings, ports: Ports) -> None:
     if "--enable-hierarchical-cache" in settings.arguments:
         copy_on_cpu()
+    if "--load-format=auto" in settings.arguments:
+        vars(engine)["PacedGpu"].install = nothing
+    # Python has read this variable before the fork.
+    if folder := settings.environment.get("PYTHONPATH"):
+        sys.path.append(folder)
     run_plain_engine(engine, model, settings, ports)
 
 

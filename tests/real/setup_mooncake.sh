@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs Mooncake's transfer engine into $CAIRN_MOONCAKE_DIR (default: ~/.cache/cairn/mooncake), for the Python of tests/real/setup.sh.
+# Installs Mooncake's transfer engine and store into $CAIRN_MOONCAKE_DIR (default: ~/.cache/cairn/mooncake), for the Python of tests/real/setup.sh.
 set -euo pipefail
 
 vllm=${CAIRN_VLLM_DIR:-$HOME/.cache/cairn/vllm}

@@ -9,6 +9,8 @@ pub struct Connectors {
     pub(crate) is_of_host: bool,
     /// Whether a connector finds blocks by their tokens alone.
     pub(crate) ignores_salt: bool,
+    /// Whether KV events announce the engine's writes to a store that all engines of the pool read.
+    pub announces_writes: bool,
 }
 
 /// One of vLLM's connectors.
@@ -21,6 +23,7 @@ struct Known {
     store: Option<&'static str>,
     is_of_host: bool,
     ignores_salt: bool,
+    announces_writes: bool,
 }
 
 const KNOWN: [Known; 4] = [
@@ -30,6 +33,7 @@ const KNOWN: [Known; 4] = [
         store: None,
         is_of_host: false,
         ignores_salt: true,
+        announces_writes: false,
     },
     Known {
         class: "LMCacheMPConnector",
@@ -37,6 +41,7 @@ const KNOWN: [Known; 4] = [
         store: Some("lmcache"),
         is_of_host: true,
         ignores_salt: false,
+        announces_writes: false,
     },
     Known {
         class: "MooncakeStoreConnector",
@@ -44,6 +49,7 @@ const KNOWN: [Known; 4] = [
         store: Some("mooncake"),
         is_of_host: false,
         ignores_salt: false,
+        announces_writes: true,
     },
     Known {
         class: "HF3FSKVConnector",
@@ -51,6 +57,7 @@ const KNOWN: [Known; 4] = [
         store: Some("hf3fs"),
         is_of_host: false,
         ignores_salt: true,
+        announces_writes: false,
     },
 ];
 
@@ -73,6 +80,7 @@ impl Connectors {
     fn add_where(&mut self, is_shown: impl Fn(&Known) -> bool) {
         for known in KNOWN.iter().filter(|known| is_shown(known)) {
             self.ignores_salt |= known.ignores_salt;
+            self.announces_writes |= known.announces_writes;
             if let Some(store) = known.store.filter(|_| self.store.is_none() || self.is_of_host) {
                 self.store = Some(store.to_owned());
                 self.is_of_host = known.is_of_host;

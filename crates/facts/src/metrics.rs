@@ -152,8 +152,6 @@ pub enum CpuReaders {
     Worker,
     /// All workers of the pool on the host.
     Host,
-    /// All workers of the pool.
-    Pool,
 }
 
 /// Everything that is read from one metrics page.

@@ -388,6 +388,9 @@ impl Mirror {
             }
         }
         if copies == 0 {
+            if tier == 0 {
+                self.unremoved.evicted(slot);
+            }
             self.unverified.unmark(&mut self.blocks, slot, tier);
             self.blocks.release(slot);
         }

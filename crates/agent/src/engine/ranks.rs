@@ -213,10 +213,12 @@ impl Ranks {
                 .map(|tier| HolderSpec {
                     tier: *tier,
                     fetch_unit: facts.block_size,
-                    reach: match facts.settings.cache.cpu_readers {
-                        CpuReaders::Host if *tier == Tier::Cpu => Reach::Host(self.engine_context.host.clone()),
-                        CpuReaders::Pool if *tier == Tier::Cpu => Reach::Pool,
-                        CpuReaders::Worker | CpuReaders::Host | CpuReaders::Pool => Reach::Worker,
+                    reach: match tier {
+                        Tier::Cpu if facts.settings.cache.cpu_readers == CpuReaders::Host => {
+                            Reach::Host(self.engine_context.host.clone())
+                        }
+                        Tier::Shared if facts.settings.cache.connectors.announces_writes => Reach::Pool,
+                        Tier::Gpu | Tier::Cpu | Tier::Shared => Reach::Worker,
                     },
                 })
                 .collect(),

@@ -18,6 +18,9 @@ const MAX_BLOCK_SIZE: u64 = 1 << 16;
 /// The medium of SGLang's HiCache, which has one copy of a page. SGLang announces the page again whenever it backs up a
 /// state or a window for it (`finish_write_through`), so a removal ends the page however often it was stored.
 const SGLANG_HOST: &[u8] = b"CPU_PINNED";
+/// The medium of vLLM's `MooncakeStoreConnector`. An engine can also have a CPU cache of its own, whose medium is `CPU`. LMCache
+/// uses this medium too, but names no cache group.
+const MOONCAKE_STORE: &[u8] = b"cpu";
 
 /// The owner and the media of vLLM's KVCR tier. vLLM loads blocks from there, and announces each copy and its removal.
 const VLLM_TIER_OWNER: &[u8] = b"kvcr";
@@ -187,6 +190,7 @@ impl<'a> Fields<'a> {
     fn event(self) -> Read<EngineEvent> {
         let medium = match self.medium {
             None => Medium::Gpu,
+            Some(MOONCAKE_STORE) if self.group.is_some() => Medium::Shared,
             Some(name) => Medium::parse(name).ok_or(RefusalReason::UnknownMedium)?,
         };
         match self.tag {

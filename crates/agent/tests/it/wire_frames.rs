@@ -426,3 +426,21 @@ fn events_of_unknown_owners_are_skipped() {
         }
     }
 }
+
+#[test]
+fn writes_to_mooncake_are_no_part_of_the_cpu_cache() {
+    for (medium, group, expected) in [
+        ("cpu", int(0), Medium::Shared),
+        // vLLM's own CPU cache, and LMCache.
+        ("CPU", int(0), Medium::Cpu),
+        ("cpu", Value::Nil, Medium::Cpu),
+    ] {
+        let stored = stored(map(&[
+            ("type", text("BlockStored")),
+            ("block_hashes", ints(&[1])),
+            ("medium", text(medium)),
+            ("group_idx", group),
+        ]));
+        assert_eq!(stored.medium, expected, "{medium}");
+    }
+}

@@ -5,7 +5,8 @@ use super::*;
 fn read(text: &str) -> EngineMetrics {
     let mut page = Page::default();
     let wanted = wanted_names();
-    let mut reader = Reader::new(&wanted);
+    let prefixes = crate::Connectors::metric_prefixes();
+    let mut reader = Reader::new(&wanted).with_prefixes(&prefixes);
     reader.push(text.as_bytes(), &mut |sample| page.read(&sample));
     let skipped = reader.finish(&mut |sample| page.read(&sample));
     page.complete(skipped)
@@ -39,13 +40,13 @@ fn vllm_metrics_are_read_per_rank() {
 fn connector_tells_who_can_read_its_cache() {
     let readers = |page: &str| {
         let metrics = read(&format!("vllm:num_requests_running{{engine=\"1\"}} 0.0\n{page}"));
-        metrics.ranks[&1].cpu_readers
+        (metrics.ranks[&1].cpu_readers, metrics.connectors.announces_writes)
     };
     let lmcache = "vllm:lmcache_mp_kv_events_buffered{model_name=\"m\",worker_id=\"0\"} 0.0\n";
     let mooncake = "vllm:mooncake_store_operation_total{engine=\"1\",operation=\"save_put\",status=\"ok\"} 7.0\n";
-    assert_eq!(readers(""), CpuReaders::Worker);
-    assert_eq!(readers(lmcache), CpuReaders::Host);
-    assert_eq!(readers(mooncake), CpuReaders::Pool);
+    assert_eq!(readers(""), (CpuReaders::Worker, false));
+    assert_eq!(readers(lmcache), (CpuReaders::Host, false));
+    assert_eq!(readers(mooncake), (CpuReaders::Worker, true));
 }
 
 /// The labels are from vLLM 0.32, whose API server adds up `num_gpu_blocks` of all ranks.

@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 
 use super::blocks::{CHUNK, Slot};
 use super::{Mirror, TIERS};
+use crate::seeded_hash::SeededMap;
 use crate::{EngineHash, RefusalReason, Removed, Stored};
 
 /// A tier without reported removals keeps this many times the tokens of the GPU cache. CPU caches are rarely larger.
@@ -31,6 +32,8 @@ pub(super) struct Unremoved {
     gpu_block: u32,
     /// Whether a connector has stored a chunk under a hash of its own.
     pub(super) has_foreign_chunks: bool,
+    /// The blocks that the GPU has held since the engine wrote them to a store, each with the store's tier.
+    written: SeededMap<Slot, usize>,
 }
 
 impl Unremoved {
@@ -46,8 +49,22 @@ impl Unremoved {
     /// Forgets the stores, because all blocks were dropped.
     pub(super) fn clear(&mut self) {
         self.stores.clear();
+        self.written.clear();
         self.has_foreign_chunks = false;
         self.tokens = 0;
+    }
+
+    /// The engine wrote a block from its GPU to a store.
+    pub(super) fn wrote(&mut self, slot: Slot, tier: usize) {
+        self.written.insert(slot, tier);
+    }
+
+    /// The GPU lost its last copy of a block.
+    #[inline]
+    pub(super) fn evicted(&mut self, slot: Slot) {
+        if !self.written.is_empty() {
+            self.written.remove(&slot);
+        }
     }
 
     /// The engine reported a removal.
@@ -144,6 +161,9 @@ impl Mirror {
 
     /// An engine lacked the block with this key, although the index listed it in a cache outside of the GPU. Only tiers
     /// without reported removals can have lost the block.
+    ///
+    /// That engine has computed the block and written it to the store again, usually before the report of the miss
+    /// arrives. No later event would announce the block, so it stays if the GPU has held it since such a write.
     pub(crate) fn drop_missed(&mut self, key: BlockKey) {
         let has_lost = |tier: &usize| !self.unremoved.are_reported[*tier] && self.blocks.held(*tier) > 0;
         let tiers: SmallVec<[usize; TIERS]> = (1..TIERS).filter(has_lost).collect();
@@ -156,7 +176,8 @@ impl Mirror {
         };
         let slots: Vec<Slot> = self.blocks.slots().into_iter().filter(has_key).collect();
         for tier in tiers {
-            self.drop_from(slots.clone(), tier);
+            let is_old = |slot: &Slot| self.unremoved.written.get(slot) != Some(&tier);
+            self.drop_from(slots.iter().copied().filter(is_old).collect(), tier);
         }
         self.reports.limit_queue(&mut self.blocks);
     }

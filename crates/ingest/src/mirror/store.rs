@@ -7,7 +7,7 @@ use super::groups::Verdict;
 use super::quarantine::Origin;
 use super::{Mirror, TIERS};
 use crate::seeded_hash::{process_seed, seeded_hash};
-use crate::{EngineHash, RefusalReason, SpecKind, Stored};
+use crate::{EngineHash, Medium, RefusalReason, SpecKind, Stored};
 
 impl Mirror {
     pub(super) fn store(&mut self, stored: &Stored) {
@@ -204,6 +204,9 @@ impl Mirror {
             if let Some(slot) = known {
                 for slot in self.blocks_meant(slot, tier) {
                     self.add_copies(slot, tier, 1, total);
+                }
+                if stored.medium == Medium::Shared && self.blocks.live(slot).is_some_and(|node| node.is_held(0)) {
+                    self.unremoved.wrote(slot, tier);
                 }
                 self.resolve(*hash);
             } else {

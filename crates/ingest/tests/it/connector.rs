@@ -1,6 +1,7 @@
 //! Blocks that KV connectors store outside of the GPU: chunks with hashes of their own, and removals that nobody reports.
 
 use cairn_blocks::{ChunkRule, Token};
+use cairn_index::Tier;
 use cairn_ingest::{AuditOutcome, CacheTraits, EngineEvent, Medium, RefusalReason, Stored};
 use cairn_testkit::rig::{Options, Rig, batch, hashes, keys, offload, remove, remove_from, store, tokens};
 
@@ -56,6 +57,35 @@ fn missed_block_is_dropped_where_removals_are_not_reported() {
     rig.live(0, batch(4, vec![chunk(names[1], Some(0), &prompt[256..512])]));
     assert_eq!(rig.hit(&prompt), (16, 768 - 16));
     assert_eq!(rig.audit(0), AuditOutcome::Equal);
+}
+
+#[test]
+fn missed_block_stays_if_the_engine_has_written_it_again() {
+    let (prompt, blocks) = (tokens(0, 64), [1, 2, 3, 4]);
+    for (is_written, expected) in [(true, 64), (false, 16)] {
+        let mut rig = Rig::new(&Options {
+            tiers: vec![Tier::Gpu, Tier::Cpu, Tier::Shared],
+            ..Options::default()
+        });
+        rig.fresh(0);
+        let compute = || store(&blocks, None, &prompt, 16);
+        let write = |list: &[u64]| {
+            EngineEvent::Stored(Stored {
+                hashes: hashes(list),
+                medium: Medium::Shared,
+                ..Stored::default()
+            })
+        };
+        rig.live(0, batch(0, vec![compute(), write(&blocks), remove(&blocks)]));
+
+        // The store has lost all blocks but the first.
+        let again = if is_written { &blocks[1..] } else { &[] };
+        rig.live(0, batch(1, vec![compute(), write(again)]));
+        rig.members[0].source.missed_block(keys(&prompt)[1]);
+        rig.live(0, batch(2, vec![remove(&blocks)]));
+        assert_eq!(rig.overlap(&prompt)[0].overlap.shared, expected);
+        assert_eq!(rig.audit(0), AuditOutcome::Equal);
+    }
 }
 
 #[test]

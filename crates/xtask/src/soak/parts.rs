@@ -75,6 +75,9 @@ pub const BUSY: &[Check] = &[
     ("real-newest", VLLM, Pytest("tests/real --soak -m soak --part real-newest --newest-vllm")),
     ("paced-recipes", PACED, Pytest("tests/paced --soak -m soak --part paced-recipes --newest-vllm")),
     ("paced-hits", PACED, Pytest("tests/paced --soak -m soak --part paced-hits --newest-vllm -n 2")),
+    ("stores", &["install", "install-vllm", "install-newest-vllm", "install-sglang", "install-mooncake", "build"], Pytest(
+        "tests/stores --soak -m soak --part stores --newest-vllm"
+    )),
     ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak --part lmcache -n 2 --dist loadfile")),
     ("dialects", &["install", "install-vllm", "install-sglang", "install-dialects", "build"], Pytest("tests/dialects --soak -m soak --part dialects")),
     ("last-release", PYTHON, Script(

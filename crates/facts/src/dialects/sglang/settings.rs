@@ -211,6 +211,7 @@ fn connectors(info: &ServerInfo, metrics: &EngineMetrics) -> Connectors {
             is_of_host: matches!(backend, "file" | "fast_file"),
             // The names of stored pages may lack the salt.
             ignores_salt: is_before([0, 5, 20]),
+            announces_writes: false,
         };
     }
     if has_cache("lmcache", "enable_lmcache") && !is_before([1, 0, 1]) {
@@ -218,6 +219,7 @@ fn connectors(info: &ServerInfo, metrics: &EngineMetrics) -> Connectors {
             store: Some("lmcache".to_owned()),
             is_of_host: true,
             ignores_salt: metrics.connectors.ignores_salt,
+            announces_writes: false,
         };
     }
     // Earlier releases may run LMCache in their own process. FlexKV gets only the tokens.

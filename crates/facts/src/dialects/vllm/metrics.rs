@@ -101,14 +101,10 @@ const UPDATES: &[(&str, Update)] = &[
         "vllm:time_to_first_token_seconds_count",
         OfProcess(|rank, s| rank.prompts = rank.prompts.saturating_add(to_u64(s.value))),
     ),
-    // KV connectors whose cache several engines use: LMCache's server on each host, and Mooncake's store.
+    // The engines of a host share LMCache's server.
     (
         "vllm:lmcache_mp_kv_events_buffered",
-        OfEngine(|engine, _| engine.cpu_readers = engine.cpu_readers.max(CpuReaders::Host)),
-    ),
-    (
-        "vllm:mooncake_store_operation_total",
-        OfEngine(|engine, _| engine.cpu_readers = CpuReaders::Pool),
+        OfEngine(|engine, _| engine.cpu_readers = CpuReaders::Host),
     ),
 ];
 
