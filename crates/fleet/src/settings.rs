@@ -66,6 +66,8 @@ pub struct Caches {
     pub peer_fetch: Option<PeerSettings>,
     /// Capacity of a store that all engines share, in blocks; `None` if there is none.
     pub shared_blocks: Option<u64>,
+    /// Whether that store's changes reach the routers' view. Engines use the store either way.
+    pub is_shared_indexed: bool,
     /// Capacity of the tier that the engines of a host share, in blocks; `None` if there is none.
     pub host_blocks: Option<u64>,
     /// Number of consecutive engines that share a host's tier.
@@ -79,6 +81,7 @@ impl Default for Caches {
             lost_one_in: 0,
             peer_fetch: None,
             shared_blocks: None,
+            is_shared_indexed: true,
             host_blocks: None,
             engines_per_host: 1,
         }

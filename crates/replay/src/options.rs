@@ -168,6 +168,8 @@ pub struct Options {
     /// Capacity of a shared KV store, in tokens; 0 for none. Every engine can read the store, and every block that an
     /// engine stores is written there.
     pub shared_tokens: u64,
+    /// Whether routers know the blocks in that store. If not, they see only the hits that responses report.
+    pub shared_known: bool,
     /// Number of prefill engines, which come first in the fleet. If above 0, all other engines only decode.
     pub prefill: u32,
     /// Most requests that a rank of a prefill engine runs at the same time; `None` for the other engines' limit.
@@ -244,6 +246,7 @@ impl Default for Options {
             peer_token_s: constants::LLAMA_70B_KV_BYTES / constants::PEER_BYTES_PER_S,
             fetches_after_routing: false,
             shared_tokens: 0,
+            shared_known: true,
             prefill: 0,
             prefill_max_num_seqs: None,
             decode_step_tokens: None,

@@ -131,6 +131,7 @@ fn settings(trace: &Trace, options: &Options, policy: &PolicyConfig, seed: u64) 
                 after_routing: options.fetches_after_routing,
             }),
             shared_blocks: (options.shared_tokens > 0).then(|| blocks(options.shared_tokens)),
+            is_shared_indexed: options.shared_known,
             host_blocks: options.host_tier_tokens().map(blocks),
             engines_per_host: options.ranks_per_host() as usize,
         },
@@ -378,7 +379,8 @@ impl<'a> Simulation<'a> {
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
-            facts.has_tier = options.cpu_tokens > 0 || options.shared_tokens > 0 || options.peer_fetch;
+            let has_indexed_store = options.shared_tokens > 0 && options.shared_known;
+            facts.has_tier = options.cpu_tokens > 0 || has_indexed_store || options.peer_fetch;
         });
         if options.networks_known {
             // Routers never pair engines of different revisions.

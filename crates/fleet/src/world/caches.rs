@@ -178,7 +178,9 @@ impl World {
         if let Some(changes) = of_host {
             tiers.published.push_back((seen, Published::Host(host, changes)));
         }
-        if let Some(changes) = of_all {
+        if let Some(changes) = of_all
+            && tiers.settings.is_shared_indexed
+        {
             tiers.published.push_back((seen, Published::Shared(changes)));
         }
         let of_engine = Published::Engine(engine, self.engines[engine].incarnation, events);

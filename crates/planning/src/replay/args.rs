@@ -124,6 +124,9 @@ pub struct ReplayArgs {
     /// Size of a cache that all engines share, in KV tokens; 0: none. Default: the recorded size, or else 0.
     #[arg(long, value_name = "TOKENS")]
     pub shared_tokens: Option<u64>,
+    /// Don't tell the routers which blocks that cache has, as with Mooncake Store or 3FS. The engines still use it.
+    #[arg(long, requires = "shared_tokens")]
+    hide_shared: bool,
     /// Seconds until a started engine accepts requests, with --autoscale and in the scenarios scale-out and restart; default: 215 with the default
     /// model, 0 with the reference model.
     #[arg(long, value_name = "S")]
@@ -439,6 +442,7 @@ impl ReplayArgs {
             engines_per_host: self.engines_per_host.unwrap_or(defaults.engines_per_host),
             peer_fetch: self.peers.peer_fetch,
             shared_tokens: self.shared_tokens.unwrap_or(defaults.shared_tokens),
+            shared_known: !self.hide_shared,
             block_size: self.block_size.unwrap_or(0),
             ..defaults
         }

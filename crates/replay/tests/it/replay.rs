@@ -302,6 +302,26 @@ fn engines_load_blocks_of_others_from_shared_store() {
     assert_eq!(json(&large), json(&with(10_000_000)));
 }
 
+#[test]
+fn hidden_store_gives_hits_that_routers_do_not_predict() {
+    let trace = contexts(400).faster(3.0);
+    let with = |shared_tokens, shared_known| {
+        let options = Options {
+            shared_tokens,
+            shared_known,
+            ..options()
+        };
+        run(&trace, &["random"], &options).runs.remove(0)
+    };
+    let alone = with(0, true);
+    let known = with(10_000_000, true);
+    let hidden = with(10_000_000, false);
+
+    assert!(known.hit > alone.hit + 0.2 && (known.predicted_hit - known.hit).abs() < 0.05);
+    assert!((hidden.hit - known.hit).abs() < 0.01, "{hidden:?}");
+    assert!((hidden.predicted_hit - alone.predicted_hit).abs() < 0.05, "{hidden:?}");
+}
+
 pub fn html(report: &Report) -> String {
     let mut page = cairn_page::Page::new(&report.trace);
     report.add_to(&mut page);

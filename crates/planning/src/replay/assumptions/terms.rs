@@ -92,6 +92,7 @@ pub fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
             options.shared_tokens > 0,
             format!("a shared store of {} tokens", grouped(options.shared_tokens)),
         ),
+        (!options.shared_known, "the routers don't know its blocks".into()),
         (
             options.peer_fetch,
             format!(
