@@ -439,11 +439,12 @@ checks! {
         Prediction = "prediction" [Warning] {
             meaning: "The cache hits that a worker reports keep contradicting the index.",
             threshold: format!(
-                "{} of its last {} cache hits differed from the prediction.",
+                "{} of its last {} cache hits differed from the prediction. With a store that the index doesn't list, only shorter hits count.",
                 routing::MISPREDICTED_FROM, Contradictions::HITS
             ),
             remedy: "If hits are shorter than predicted, check that prefix caching is on and that no KV events are lost. If they are longer, \
-                check that the router has the engine's tokenizer, and that all caches publish KV events.",
+                check that the router has the engine's tokenizer, and that all caches publish KV events. For a store that can't, \
+                set `unindexed_store = true` in the agent's `[[engine]]`.",
         }
         CacheGroups = "cache_groups" [Note] {
             meaning: "An engine has a [cache group](engines.md#cache-groups) of an unknown kind, or its cache hits can end in the middle of \

@@ -35,6 +35,8 @@ pub struct Description {
     pub salt: Option<u64>,
     /// Where the engine keeps KV blocks for later requests.
     pub caching: Caching,
+    /// Whether a setting says that the engine loads blocks from a store that the index doesn't list.
+    pub has_unindexed_store: bool,
     /// Whether the worker runs each step together with other ranks.
     pub lockstep: Lockstep,
     /// The number of pipeline stages.
@@ -93,6 +95,7 @@ impl Description {
             transfer_domain: None,
             salt: None,
             caching: Caching::default(),
+            has_unindexed_store: false,
             lockstep: Lockstep::default(),
             stages: 1,
             followers: Vec::new(),

@@ -282,6 +282,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
         has_tier,
+        has_unindexed_store: worker.has_unindexed_store,
         max_in_flight: 0,
         engine_block_tokens: spec.engine_block_size,
         ..WorkerFacts::new(worker.id, &pool.name)

@@ -99,6 +99,10 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 4)]
     pub stages: Option<u32>,
+    /// Whether the engine loads blocks from a store that Cairn doesn't follow. Routers then expect longer hits than the index
+    /// shows, and salt each revision. SGLang's stores, Mooncake Store and 3FS need no setting, because the engines show them.
+    #[serde(default)]
+    pub unindexed_store: bool,
     /// A name for what the engine doesn't report, such as the commit of its weights. KV moves only between engines whose
     /// names, versions, models and KV layouts are equal.
     #[serde(default)]
@@ -292,6 +296,7 @@ impl EngineConfig {
             peer_address: None,
             max_num_seqs: None,
             stages: None,
+            unindexed_store: false,
             revision: String::new(),
             revision_only: false,
             transfer_domain: String::new(),

@@ -178,6 +178,7 @@ impl Ranks {
             transfer_domain: Some(self.config.transfer_domain.clone()).filter(|name| !name.is_empty()),
             salt: verdict.and_then(Verdict::salt),
             caching: self.caching(facts, verdict.is_some()),
+            has_unindexed_store: self.config.unindexed_store,
             lockstep: facts.lockstep(&self.config, advertised, number),
             stages: self.config.stages.unwrap_or(facts.settings.stages).max(1),
             followers: self.engine_context.followers.lock().to_vec(),
@@ -235,7 +236,7 @@ impl Ranks {
         // Only an engine that reports its storage backend shows that it has none. A revision has a name if weights can change under
         // one path, which is when an unseen store gives wrong answers.
         let may_hide_store = cache.has_directory.is_none() && !has_directory && !facts.revision.name.is_empty();
-        caching.may_have_store = may_hide_store || self.engine_context.follows_stores;
+        caching.may_have_store = may_hide_store || self.engine_context.follows_stores || self.config.unindexed_store;
         caching
     }
 

@@ -27,6 +27,7 @@ const UNCACHED: &str = "uncached";
 const STORE: &str = "store";
 const MAY_STORE: &str = "may_store";
 const IGNORES_SALT: &str = "ignores_salt";
+const UNINDEXED_STORE: &str = "unindexed_store";
 const LOCKSTEP: &str = "lockstep";
 const GROUP: &str = "group";
 const FIRST_RANK: &str = "first_rank";
@@ -218,6 +219,7 @@ fn write_setup(of: &Description, head_bytes: usize) -> String {
     out.value(STORE, of.caching.store.map(|store| format!("{store:016x}")));
     out.flag(MAY_STORE, of.caching.may_have_store);
     out.flag(IGNORES_SALT, of.caching.ignores_salt);
+    out.flag(UNINDEXED_STORE, of.has_unindexed_store);
     out.value(LOCKSTEP, lockstep.is_on);
     out.value(GROUP, has_group.then(|| plain(&lockstep.group)));
     out.value(FIRST_RANK, has_first_rank.then_some(lockstep.first_rank));
@@ -311,6 +313,7 @@ fn read(kind: &str, bootstrap: &str) -> Description {
             may_have_store: all.has(MAY_STORE),
             ignores_salt: all.has(IGNORES_SALT),
         },
+        has_unindexed_store: all.has(UNINDEXED_STORE),
         lockstep: Lockstep {
             is_on: all.parsed(LOCKSTEP),
             group: all.parsed(GROUP).unwrap_or_default(),
@@ -380,6 +383,7 @@ mod tests {
                 may_have_store: bit(2) > 0,
                 ignores_salt: bit(3) > 0,
             };
+            description.has_unindexed_store = bit(4) > 0;
             description.stages = 2;
             assert_eq!(read_back(&description), description);
         }

@@ -4,6 +4,7 @@ mod loaded_version;
 mod own_salts;
 mod revisions;
 mod salting;
+mod unindexed_stores;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -137,6 +138,7 @@ impl Pool {
         self.workers.sort_unstable_by_key(|worker| worker.id);
         revisions::assign(&mut self.workers, !self.stores.is_empty());
         own_salts::assign(&self.name, &mut self.workers, &self.stores);
+        unindexed_stores::assign(&mut self.workers, &self.stores, &self.directories);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);

@@ -391,7 +391,13 @@ impl Routing {
         }
         let is_excused = ticket.may_miss && cached < ticket.predicted;
         if ticket.tests_index && is_same_worker && !is_excused {
-            state.contradictions.observe(ticket.predicted, cached);
+            // Such a store can only lengthen a hit, so a shorter one still shows a fault.
+            let listed = if state.facts.has_unindexed_store {
+                cached.min(ticket.predicted)
+            } else {
+                cached
+            };
+            state.contradictions.observe(ticket.predicted, listed);
         }
         if is_comparable && is_excused {
             state.prediction_error.count(ticket.predicted, cached);

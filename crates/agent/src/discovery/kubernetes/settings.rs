@@ -13,6 +13,7 @@ pub(super) const SETTINGS_ANNOTATION: &str = "cairn/engine";
 #[serde(deny_unknown_fields)]
 struct PodSettings {
     stages: Option<u32>,
+    unindexed_store: Option<bool>,
     max_num_seqs: Option<u32>,
     ranks: Option<u32>,
     multimodal: Option<bool>,
@@ -40,6 +41,7 @@ pub(super) fn with_annotation(common: &EngineConfig, text: &str) -> Result<Engin
     let common = common.clone();
     Ok(EngineConfig {
         stages: own.stages.or(common.stages),
+        unindexed_store: own.unindexed_store.unwrap_or(common.unindexed_store),
         max_num_seqs: own.max_num_seqs.or(common.max_num_seqs),
         ranks: own.ranks.or(common.ranks),
         multimodal: own.multimodal.unwrap_or(common.multimodal),

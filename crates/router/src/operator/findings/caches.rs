@@ -55,7 +55,10 @@ pub(super) fn check_hits(worker: &Worker, hits: Contradictions, findings: &mut F
     );
     let check = match hits.shorter() >= hits.longer() {
         true => "check that its prefix caching is on, and that no KV events are lost",
-        false => "check that the router has the engine's tokenizer, and that all its caches publish KV events",
+        false => {
+            "check that the router has the engine's tokenizer, and that all its caches publish KV events; \
+             for a store that can't, set `unindexed_store = true` in the agent's [[engine]]"
+        }
     };
     let change = format!("{check}; otherwise the engine has a rule for cache hits that Cairn doesn't know");
     findings.add(WARNING, Check::Prediction, problem, &change);

@@ -30,6 +30,8 @@ pub(crate) struct CacheFeedback {
     last_key: u64,
     /// Whether the worker's own caches are known, so that only files explain a larger hit.
     is_exact: bool,
+    /// Whether the worker also loads from a store that the index doesn't list.
+    has_unindexed_store: bool,
     /// The predicted tokens in the worker's own caches, and those in files.
     own_tokens: u32,
     file_tokens: u32,
@@ -52,6 +54,7 @@ impl CacheFeedback {
             is_exact: matches!(worker.sync_state, SyncState::Exact)
                 && request.key_source == KeySource::Exact
                 && !request.files.is_empty(),
+            has_unindexed_store: worker.has_unindexed_store,
             own_tokens: choice.predicted.gpu + choice.predicted.cpu,
             file_tokens: choice.predicted.shared,
             reuse: lost_events.then(|| v1::Reused {
@@ -71,6 +74,10 @@ impl CacheFeedback {
         if let Some(report) = self.reuse {
             let tokens = cached;
             load_sync.report_reuse(v1::Reused { tokens, ..report });
+        }
+        // The store may have had the rest of a longer hit, which then says nothing about the worker's states or files.
+        if self.has_unindexed_store && cached > predicted {
+            return;
         }
         if let Some(mut report) = self.end {
             report.tokens = cached;

@@ -88,6 +88,7 @@ impl Diagnoser {
             detector: Arc::clone(&self.0),
             comparison,
             hits,
+            has_unindexed_store: worker.is_some_and(|(_, worker)| worker.has_unindexed_store),
             shown: Arc::clone(&routing.computed),
         })
     }
@@ -98,6 +99,7 @@ pub(crate) struct Diagnosis {
     detector: Arc<Mutex<Detector>>,
     comparison: Comparison,
     hits: Hits,
+    has_unindexed_store: bool,
     /// Where the request's decisions read the result.
     shown: Arc<OnceLock<Causes>>,
 }
@@ -105,13 +107,23 @@ pub(crate) struct Diagnosis {
 impl Diagnosis {
     /// Shows the causes that the predicted hit would leave, for a request that is only explained.
     pub(crate) fn predict(self) {
-        self.shown.get_or_init(|| self.comparison.causes(self.hits));
+        let hits = self.hits(self.hits.cached, false);
+        self.shown.get_or_init(|| self.comparison.causes(hits));
     }
 
-    /// An engine has completed the request, and has reused `cached` tokens.
-    pub(super) fn finish(self, cached: u32) -> Causes {
-        let hits = Hits { cached, ..self.hits };
+    /// An engine has completed the request, and has reused `cached` tokens. Unless `is_reported`, that is the prediction.
+    pub(super) fn finish(self, cached: u32, is_reported: bool) -> Causes {
+        let hits = self.hits(cached, is_reported);
         self.detector.lock().remember(&self.comparison, hits);
         *self.shown.get_or_init(|| self.comparison.causes(hits))
+    }
+
+    /// Only an engine's report shows that a store outside of the index lacks a block too.
+    fn hits(&self, cached: u32, is_reported: bool) -> Hits {
+        Hits {
+            cached,
+            is_exact: self.hits.is_exact && (is_reported || !self.has_unindexed_store),
+            ..self.hits
+        }
     }
 }

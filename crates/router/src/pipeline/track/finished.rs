@@ -104,6 +104,8 @@ pub(crate) struct RequestSummary {
     pub skips_cache: bool,
     /// Whether the prediction can be compared with `cached_tokens`.
     pub comparable: bool,
+    /// Whether the hit may include blocks of a store that the index doesn't list.
+    pub has_unindexed_store: bool,
     /// Whether `cached_tokens` is a decode engine's account of the prefill engine's hit.
     pub is_hit_relayed: bool,
     /// When the prefill engine of a split was done.
@@ -220,13 +222,19 @@ impl FinishedRequest<'_> {
         (share.ceil() as u64).max(MISPREDICTED_TOKENS) - 1
     }
 
-    /// The difference between predicted and reported cached tokens; `None` if the two can't be compared.
+    /// The difference between predicted and reported cached tokens; `None` if the two can't be compared. What a
+    /// store outside of the index adds to a hit is no error.
     pub(crate) fn prediction_error(&self) -> Option<u64> {
         if !self.ended.comparable {
             return None;
         }
-        let predicted = self.progress.predicted.tokens();
-        Some(self.ended.cached_tokens?.abs_diff(predicted.into()))
+        let predicted = u64::from(self.progress.predicted.tokens());
+        let cached = self.ended.cached_tokens?;
+        Some(if self.ended.has_unindexed_store {
+            predicted.saturating_sub(cached)
+        } else {
+            predicted.abs_diff(cached)
+        })
     }
 }
 

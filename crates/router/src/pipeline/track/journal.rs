@@ -259,7 +259,7 @@ fn causes(progress: &Progress, ended: &RequestSummary, diagnosis: Option<Diagnos
     let cached = ended.reported_hit().unwrap_or(progress.predicted.tokens().into());
     let cached = u32::try_from(cached).unwrap_or(u32::MAX).min(tokens);
     Some(match diagnosis.filter(|_| ended.pooled_tokens.is_none()) {
-        Some(diagnosis) => diagnosis.finish(cached),
+        Some(diagnosis) => diagnosis.finish(cached, ended.reported_hit().is_some()),
         None => Causes::only(Cause::Unknown, tokens - cached),
     })
 }

@@ -64,6 +64,8 @@ pub(crate) struct TrackedResponse {
     feedback: Option<CacheFeedback>,
     /// Whether the predicted cache hit can be compared with the engine's number, because all token ids are known.
     comparable: bool,
+    /// Whether the worker that computes the prompt has a store that the index doesn't list.
+    has_unindexed_store: bool,
     /// If not set, the engine's number of cached tokens says nothing about the cache.
     uses_cache: bool,
     /// Whether a usage without that number means 0.
@@ -107,6 +109,8 @@ impl TrackedResponse {
             .map(|(_, worker)| worker);
         // Another rank's number of cached tokens says nothing about this rank's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
+        let reader = chosen.fleet.worker(chosen.choice.prefill_worker());
+        let has_unindexed_store = reader.is_some_and(|(_, worker)| worker.has_unindexed_store);
         // An engine repeats the id that it got, which isn't the client's.
         head.headers.insert(REQUEST_ID, exchange.request_id.clone());
         if exchange.debug {
@@ -131,6 +135,7 @@ impl TrackedResponse {
             reservation: Some(chosen.reservation),
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
+            has_unindexed_store,
             uses_cache: parsed.uses_cache,
             omits_zero_hit: worker
                 .and_then(|worker| worker.dialect().accepts.omits_zero_hit_at)
@@ -415,13 +420,15 @@ impl TrackedResponse {
             pooled_tokens,
             skips_cache: !self.uses_cache,
             comparable: self.comparable,
+            has_unindexed_store: self.has_unindexed_store,
             is_hit_relayed: reported != cached,
             prefilled: reservation.prefilled(),
             speeds: None,
         };
         let predicted = reservation.predicted();
         if let (AttemptResult::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
-            // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong.
+            // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong. A store outside
+            // of the index is no excuse here: with one, only this check finds wrong ids of the right length.
             let expected = predicted.saturating_add(self.block_tokens).saturating_mul(2);
             let is_surprise = self.comparable && cached_tokens.is_some_and(|cached| cached > expected);
             check.finish(usage.whole_prompt(), is_surprise);
