@@ -32,7 +32,7 @@ pub use engine_kinds::{EngineKind, EngineRole, Kinds, Member};
 pub use generated::{Comparison, GeneratedLoad, Served};
 pub use latency::{Latency, time_per_output_token};
 pub use load::{Load, Period};
-pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, reference_timing};
+pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, StoreView, reference_timing};
 pub use recorded_fleet::{Doubt, DoubtCode, RecordedFleet, RecordedRouting};
 pub use report::{Difference, Goodput, PeerFetches, Report, Response, Run, Window};
 pub use run::{

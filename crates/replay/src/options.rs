@@ -34,6 +34,19 @@ pub enum Model {
     Reference,
 }
 
+/// What routers know of a shared store. Engines use the store and report its hits in any case.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StoreView {
+    /// The index lists the store's blocks.
+    #[default]
+    Indexed,
+    /// The store reports nothing, but the engines show that they have it. Routers infer its blocks.
+    Inferred,
+    /// Routers don't know that there is a store.
+    Hidden,
+}
+
 /// A change of the fleet or the load during a replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -168,8 +181,8 @@ pub struct Options {
     /// Capacity of a shared KV store, in tokens; 0 for none. Every engine can read the store, and every block that an
     /// engine stores is written there.
     pub shared_tokens: u64,
-    /// Whether routers know the blocks in that store. If not, they see only the hits that responses report.
-    pub shared_known: bool,
+    /// What routers know of that store.
+    pub shared_view: StoreView,
     /// Number of prefill engines, which come first in the fleet. If above 0, all other engines only decode.
     pub prefill: u32,
     /// Most requests that a rank of a prefill engine runs at the same time; `None` for the other engines' limit.
@@ -246,7 +259,7 @@ impl Default for Options {
             peer_token_s: constants::LLAMA_70B_KV_BYTES / constants::PEER_BYTES_PER_S,
             fetches_after_routing: false,
             shared_tokens: 0,
-            shared_known: true,
+            shared_view: StoreView::Indexed,
             prefill: 0,
             prefill_max_num_seqs: None,
             decode_step_tokens: None,

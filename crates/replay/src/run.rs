@@ -23,6 +23,7 @@ use cairn_fleet::{Caches, Outcome, PeerSettings, Settings, World};
 use cairn_routing::{Failure, PolicyConfig, PolicyError, QueueLimits, Targets, WorkerFacts};
 
 use crate::engine_kinds::Member;
+use crate::options::StoreView;
 use crate::options::{InvalidOptions, Model, Options, Scenario};
 use crate::report::Run;
 use crate::trace::Trace;
@@ -131,7 +132,7 @@ fn settings(trace: &Trace, options: &Options, policy: &PolicyConfig, seed: u64) 
                 after_routing: options.fetches_after_routing,
             }),
             shared_blocks: (options.shared_tokens > 0).then(|| blocks(options.shared_tokens)),
-            is_shared_indexed: options.shared_known,
+            is_shared_indexed: options.shared_view == StoreView::Indexed,
             host_blocks: options.host_tier_tokens().map(blocks),
             engines_per_host: options.ranks_per_host() as usize,
         },
@@ -379,8 +380,9 @@ impl<'a> Simulation<'a> {
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
-            let has_indexed_store = options.shared_tokens > 0 && options.shared_known;
-            facts.has_tier = options.cpu_tokens > 0 || has_indexed_store || options.peer_fetch;
+            let knows_store = options.shared_tokens > 0 && options.shared_view != StoreView::Hidden;
+            facts.has_tier = options.cpu_tokens > 0 || knows_store || options.peer_fetch;
+            facts.unindexed_store = (knows_store && options.shared_view == StoreView::Inferred).then_some(0);
         });
         if options.networks_known {
             // Routers never pair engines of different revisions.

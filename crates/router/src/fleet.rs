@@ -230,7 +230,7 @@ impl Fleet {
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
                 group: None,
                 salting: Default::default(),
-                has_unindexed_store: false,
+                unindexed_store: None,
                 spec: Arc::new(engine.with_present_role(worker.spec.clone())),
                 engine,
                 draining: worker.draining,

@@ -5,6 +5,7 @@ pub(crate) mod conversations;
 pub(crate) mod hand_over;
 pub(crate) mod history;
 pub(crate) mod hot_prefixes;
+pub(crate) mod inferred_stores;
 mod learned_capacity;
 pub(crate) mod no_hit;
 pub(crate) mod overlay;
@@ -16,6 +17,7 @@ use crate::Slot;
 use conversations::Conversations;
 use history::History;
 use hot_prefixes::HotPrefixes;
+use inferred_stores::InferredStores;
 use overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
 
 /// Limits for prefixes that requests in flight are computing: a few seconds' worth at thousands of requests per second.
@@ -47,6 +49,7 @@ pub(crate) struct Caches {
     pub(crate) found: [SpeculativeBlocks; 2],
     pub(crate) hot_prefixes: HotPrefixes,
     pub(crate) conversations: Conversations,
+    pub(crate) stores: InferredStores,
 }
 
 impl Caches {
@@ -58,6 +61,7 @@ impl Caches {
             found: Default::default(),
             hot_prefixes: HotPrefixes::default(),
             conversations: Conversations::default(),
+            stores: InferredStores::default(),
         }
     }
 

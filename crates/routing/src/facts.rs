@@ -324,8 +324,8 @@ pub struct WorkerFacts {
     pub capacity_tokens: u64,
     /// Whether the worker can load blocks from CPU memory or a store.
     pub has_tier: bool,
-    /// Whether the worker loads blocks from a store that the index doesn't list, so that hits can be longer than predicted.
-    pub has_unindexed_store: bool,
+    /// A store that the worker loads blocks from, and that the index doesn't list. Workers with the same id and variant share it.
+    pub unindexed_store: Option<u64>,
     /// Maximum length of prompt and response together, in tokens; 0 if unknown.
     pub max_model_len: u32,
     /// Requests in flight from all routers at which the worker becomes a last resort; 0 for no limit.
@@ -365,7 +365,7 @@ impl WorkerFacts {
             reserves_output: false,
             capacity_tokens: 0,
             has_tier: false,
-            has_unindexed_store: false,
+            unindexed_store: None,
             max_model_len: 0,
             max_in_flight: 0,
             engine_block_tokens: 0,

@@ -107,6 +107,7 @@ fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
         transfer_domain: has("domain").then(|| "zone-a".into()),
         salt: has("salt").then_some(0xab),
         caching: cairn_index::Caching::default(),
+        has_unindexed_store: false,
         lockstep: lockstep(has("lockstep"), has("group")),
         stages: if has("stages") { 4 } else { 1 },
         followers: if has("followers") { followers() } else { Vec::new() },

@@ -230,12 +230,13 @@ const WIDTH: usize = 120;
 
 /// The JSON key and the two lines of the head of each column, and whether the column is shown even if 0 for all
 /// candidates.
-const COLUMNS: [(&str, &str, &str, bool); 21] = [
+const COLUMNS: [(&str, &str, &str, bool); 22] = [
     ("worker", "WORKER", "", true),
     ("gpu_tokens", "GPU", "TOKENS", true),
     ("cpu_tokens", "CPU", "TOKENS", false),
     ("peer_tokens", "PEER", "TOKENS", false),
     ("shared_tokens", "SHARED", "TOKENS", false),
+    ("inferred_tokens", "OF THAT", "INFERRED", false),
     ("queue_ms", "QUEUE", "ms", true),
     ("prefill_ms", "PREFILL", "ms", true),
     ("fetch_ms", "FETCH", "ms", false),

@@ -9,7 +9,7 @@ use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, time};
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{TimeUnit, Trace};
-use cairn_replay::{Kinds, Model, Options, Scenario, SplitRule};
+use cairn_replay::{Kinds, Model, Options, Scenario, SplitRule, StoreView};
 use cairn_routing::{PolicyConfig, TargetShare};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
@@ -124,9 +124,9 @@ pub struct ReplayArgs {
     /// Size of a cache that all engines share, in KV tokens; 0: none. Default: the recorded size, or else 0.
     #[arg(long, value_name = "TOKENS")]
     pub shared_tokens: Option<u64>,
-    /// Don't tell the routers which blocks that cache has, as with Mooncake Store or 3FS. The engines still use it.
-    #[arg(long, requires = "shared_tokens")]
-    hide_shared: bool,
+    /// What routers know of that cache: `indexed`, its blocks; `inferred`, only that it exists, as with Mooncake Store or 3FS; `hidden`, nothing.
+    #[arg(long, value_enum, default_value_t = StoreViewName::Indexed)]
+    shared_view: StoreViewName,
     /// Seconds until a started engine accepts requests, with --autoscale and in the scenarios scale-out and restart; default: 215 with the default
     /// model, 0 with the reference model.
     #[arg(long, value_name = "S")]
@@ -251,6 +251,13 @@ pub struct ReplayArgs {
 enum ModelName {
     Default,
     Reference,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum StoreViewName {
+    Indexed,
+    Inferred,
+    Hidden,
 }
 
 /// A policy of the command line.
@@ -442,7 +449,11 @@ impl ReplayArgs {
             engines_per_host: self.engines_per_host.unwrap_or(defaults.engines_per_host),
             peer_fetch: self.peers.peer_fetch,
             shared_tokens: self.shared_tokens.unwrap_or(defaults.shared_tokens),
-            shared_known: !self.hide_shared,
+            shared_view: match self.shared_view {
+                StoreViewName::Indexed => StoreView::Indexed,
+                StoreViewName::Inferred => StoreView::Inferred,
+                StoreViewName::Hidden => StoreView::Hidden,
+            },
             block_size: self.block_size.unwrap_or(0),
             ..defaults
         }

@@ -192,7 +192,7 @@ mod tests {
                     },
                     group: None,
                     salting: Default::default(),
-                    has_unindexed_store: false,
+                    unindexed_store: None,
                     draining: false,
                     sync_state: SyncState::Exact,
                     source: String::new(),

@@ -155,7 +155,7 @@ impl Listed {
                 lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
                 group: None,
                 salting: Default::default(),
-                has_unindexed_store: false,
+                unindexed_store: None,
                 draining: false,
                 sync_state: SyncState::Degraded(DegradedReason::NoEvents),
                 source: String::new(),

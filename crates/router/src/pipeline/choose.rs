@@ -285,6 +285,7 @@ impl Chooser {
             .filter_map(|id| fleet.worker(id?))
         {
             let cached = choice.predicted.gpu + choice.predicted.cpu + choice.predicted.shared;
+            let cached = cached.saturating_sub(choice.inferred_tokens);
             announce_prompt(request.routing.at(worker.id), worker, cached, &self.load_sync);
         }
         self.record(&fleet, request, &mut decision, waited, exchange, span);
@@ -475,6 +476,7 @@ fn record_candidates(fleet: &Fleet, record: &DecisionRecord) {
             cpu_tokens = row.cpu_tokens,
             peer_tokens = row.peer_tokens,
             shared_tokens = row.shared_tokens,
+            inferred_tokens = row.inferred_tokens,
             speculative_tokens = row.speculative_tokens,
             in_flight = row.in_flight,
             queue_ms = row.queue_ms,

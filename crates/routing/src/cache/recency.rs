@@ -1,9 +1,12 @@
-//! Forecasts what a worker has cached of each conversation, for prompts with media, whose blocks the index lacks.
+//! Forecasts what a worker has cached of each conversation, for prompts with media, whose blocks the index lacks. A store
+//! that reports nothing has such a forecast too.
 //!
 //! Engines evict the least recently used blocks. So a prompt is cached while the conversations that have used the worker since then
 //! leave room for it. Their size is the prompt's *reuse distance*.
 
 use std::collections::{BTreeMap, HashMap};
+
+use cairn_index::WorkerId;
 
 use super::conversations::{ConversationId, Prompt};
 use super::learned_capacity::LearnedCapacity;
@@ -25,6 +28,34 @@ pub(crate) struct Recency {
     order: BTreeMap<(Micros, ConversationId), u32>,
     tokens: u64,
     learned: LearnedCapacity,
+}
+
+/// What is known of the size of the caches.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Room {
+    /// `None` for a store.
+    worker: Option<WorkerId>,
+    gpu_tokens: Option<u64>,
+    has_tier: bool,
+}
+
+impl Room {
+    /// Only hits show the size of a store.
+    pub(crate) const OF_STORE: Self = Self {
+        worker: None,
+        gpu_tokens: None,
+        has_tier: true,
+    };
+}
+
+impl From<&WorkerFacts> for Room {
+    fn from(facts: &WorkerFacts) -> Self {
+        Self {
+            worker: Some(facts.worker),
+            gpu_tokens: (facts.capacity_tokens > 0).then_some(facts.capacity_tokens),
+            has_tier: facts.has_tier,
+        }
+    }
 }
 
 /// The latest prompt of a conversation that the worker has got. Later turns may have run elsewhere.
@@ -63,6 +94,11 @@ impl Forecast {
             distance: None,
         }
     }
+
+    /// Whether a hit of `cached_tokens` lacks more than half of the conversation's own tokens.
+    pub(crate) fn is_lost(self, cached_tokens: u32) -> bool {
+        cached_tokens < self.sent_tokens.saturating_sub(self.own_tokens / 2)
+    }
 }
 
 impl Recency {
@@ -74,7 +110,7 @@ impl Recency {
             tokens: prompt.tokens,
             earlier_tokens: Some(earlier.map_or(0, |entry| entry.earlier_tokens.unwrap_or(entry.tokens))),
         };
-        self.set(prompt, entry, facts);
+        self.set(prompt, entry, facts.into());
     }
 
     /// Whether the conversation's entry is that of this prompt's running request.
@@ -92,11 +128,23 @@ impl Recency {
             tokens: if is_computed { prompt.tokens } else { earlier_tokens },
             earlier_tokens: None,
         };
-        self.set(prompt, entry, facts);
+        self.set(prompt, entry, facts.into());
+    }
+
+    /// A store has got a prompt. It keeps a later turn that has ended first.
+    pub(crate) fn on_written(&mut self, now: Micros, prompt: &Prompt, room: Room) {
+        let earlier = self.entries.get(&prompt.conversation);
+        let entry = CachedPrompt {
+            used: now,
+            tokens: earlier.map_or(0, |entry| entry.tokens).max(prompt.tokens),
+            earlier_tokens: None,
+        };
+        self.set(prompt, entry, room);
     }
 
     /// What is left of `prompt`; `None` if the worker isn't known to have had any of it.
-    pub(crate) fn forecast(&self, prompt: &Prompt, facts: &WorkerFacts) -> Option<Forecast> {
+    pub(crate) fn forecast(&self, prompt: &Prompt, room: impl Into<Room>) -> Option<Forecast> {
+        let room = room.into();
         let (sent_tokens, distance) = match self.entries.get(&prompt.conversation) {
             Some(entry) => {
                 let later = self.order.range((entry.used, prompt.conversation)..).skip(1);
@@ -107,7 +155,7 @@ impl Recency {
                 )
             }
             // The prompt is older than all entries.
-            None if prompt.worker == facts.worker => (prompt.tokens, prompt.ended.map(|_| self.tokens)),
+            None if Some(prompt.worker) == room.worker => (prompt.tokens, prompt.ended.map(|_| self.tokens)),
             None => return None,
         };
         let own_tokens = own_part(prompt, sent_tokens);
@@ -118,12 +166,12 @@ impl Recency {
             });
             sent_tokens - excess.min(own_tokens.into()) as u32
         };
-        let capacity = self.capacity(facts);
-        let gpu_tokens = left_in(gpu_capacity(facts).or(capacity));
+        let capacity = self.capacity(room);
+        let gpu_tokens = left_in(room.gpu_tokens.or(capacity));
         Some(Forecast {
             sent_tokens,
             gpu_tokens,
-            is_certain: gpu_capacity(facts).is_some() && gpu_tokens == sent_tokens,
+            is_certain: room.gpu_tokens.is_some() && gpu_tokens == sent_tokens,
             kept_tokens: left_in(capacity),
             own_tokens,
             distance,
@@ -136,20 +184,20 @@ impl Recency {
         if let Some(distance) = forecast.distance
             && half > 0
         {
-            let is_lost = cached_tokens < forecast.sent_tokens.saturating_sub(half);
-            self.learned.observe(distance + u64::from(half), is_lost);
+            self.learned
+                .observe(distance + u64::from(half), forecast.is_lost(cached_tokens));
         }
     }
 
     /// The tokens that all tiers of the worker keep; `None` if no limit is known.
-    fn capacity(&self, facts: &WorkerFacts) -> Option<u64> {
-        match gpu_capacity(facts) {
-            Some(gpu) if !facts.has_tier => Some(gpu),
+    fn capacity(&self, room: Room) -> Option<u64> {
+        match room.gpu_tokens {
+            Some(gpu) if !room.has_tier => Some(gpu),
             gpu => self.learned.tokens().map(|tokens| tokens.max(gpu.unwrap_or(0))),
         }
     }
 
-    fn set(&mut self, prompt: &Prompt, entry: CachedPrompt, facts: &WorkerFacts) {
+    fn set(&mut self, prompt: &Prompt, entry: CachedPrompt, room: Room) {
         let id = prompt.conversation;
         if let Some(replaced) = self.entries.insert(id, entry) {
             self.tokens -= u64::from(self.order.remove(&(replaced.used, id)).unwrap_or(0));
@@ -158,7 +206,7 @@ impl Recency {
         self.order.insert((entry.used, id), own_tokens);
         self.tokens += u64::from(own_tokens);
         let tokens_max = self
-            .capacity(facts)
+            .capacity(room)
             .unwrap_or(u64::MAX)
             .saturating_mul(REMEMBERED_CAPACITIES);
         while (self.tokens > tokens_max || self.order.len() > CONVERSATIONS_MAX)
@@ -170,10 +218,6 @@ impl Recency {
     }
 }
 
-fn gpu_capacity(facts: &WorkerFacts) -> Option<u64> {
-    (facts.capacity_tokens > 0).then_some(facts.capacity_tokens)
-}
-
 /// The unshared ones among the leading `tokens` of a prompt.
 fn own_part(prompt: &Prompt, tokens: u32) -> u32 {
     tokens.saturating_sub(prompt.tokens.saturating_sub(prompt.own_tokens))
@@ -182,7 +226,6 @@ fn own_part(prompt: &Prompt, tokens: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use cairn_blocks::BlockKey;
-    use cairn_index::WorkerId;
 
     use super::*;
 

@@ -2,6 +2,7 @@
 
 use crate::cache::Caches;
 use crate::cache::conversations::Prompt;
+use crate::cache::inferred_stores::StoreKey;
 use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::{KeySource, RequestFacts, Reuse, ReuseByWorker, TRUST_FULL, ViewState};
@@ -13,6 +14,8 @@ const EVICTED_PARTS: u32 = 16;
 pub(super) struct Cached<'a> {
     /// The earlier prompt that the request continues.
     pub(super) conversation: Option<Prompt>,
+    /// The leading tokens in each store that reports nothing.
+    stored: Vec<(StoreKey, u32)>,
     caches: &'a Caches,
     index: IndexLookup<'a>,
     block_tokens: u32,
@@ -52,8 +55,17 @@ pub(crate) fn look_up(index: IndexLookup<'_>, caches: &mut Caches) {
 impl<'a> Cached<'a> {
     /// Call after [`look_up`].
     pub(super) fn new(index: IndexLookup<'a>, caches: &'a Caches) -> Self {
+        let request = index.request;
+        let conversation = caches.conversations.find(request.keys);
+        let stored = match &conversation {
+            Some(previous) if request.key_source == KeySource::Exact => {
+                caches.stores.credits(previous, request.block_tokens)
+            }
+            Some(_) | None => Vec::new(),
+        };
         Self {
-            conversation: caches.conversations.find(index.request.keys),
+            conversation,
+            stored,
             caches,
             index,
             block_tokens: index.request.block_tokens.max(1),
@@ -86,9 +98,28 @@ impl<'a> Cached<'a> {
         cached
     }
 
+    /// The tokens after a worker's `cached` ones that its store should have, although the index doesn't list them. A store that is
+    /// slower than a prefill gets no credit.
+    #[inline]
+    pub(super) fn inferred_tokens(&self, state: &WorkerState, cached: Reuse) -> u32 {
+        let Some(key) = StoreKey::of(&state.facts) else {
+            return 0;
+        };
+        let speeds = &state.speeds;
+        if speeds.is_shared_measured && speeds.shared_ns_per_token > speeds.prefill_ns_per_token && *crate::XP < 100 {
+            return 0;
+        }
+        let stored = self.stored.iter().find(|(store, _)| *store == key);
+        let keyed_tokens = self.index.request.keys.len() as u32 * self.block_tokens;
+        stored.map_or(0, |(_, tokens)| {
+            keyed_tokens.min(*tokens).saturating_sub(cached.tokens())
+        })
+    }
+
     /// The leading tokens that a worker has in any tier, or is computing.
     pub(super) fn most_tokens(&self, slot: Slot, state: &WorkerState) -> u32 {
-        self.on(slot, state).tokens().max(self.in_flight_tokens(slot))
+        let cached = self.on(slot, state);
+        (cached.tokens() + self.inferred_tokens(state, cached)).max(self.in_flight_tokens(slot))
     }
 
     /// The leading tokens that requests in flight are computing on a worker.

@@ -61,6 +61,9 @@ pub struct Inputs {
     pub peer_tokens: u32,
     /// Tokens after `peer_tokens`, cached in shared storage.
     pub shared_tokens: u32,
+    /// The part of `shared_tokens` that the index doesn't list, and that is inferred from earlier turns.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub inferred_tokens: u32,
     /// Leading tokens that a request in flight on this worker is computing.
     pub speculative_tokens: u32,
     /// Share of predicted cached tokens that the engine has recently confirmed, in 1/1024.
@@ -442,6 +445,15 @@ impl Inputs {
             time_us(shared.saturating_sub(own).max(waited), self.speeds.prefill_ns_per_token)
                 .saturating_add(time_us(experts, self.speeds.expert_ns_per_token))
         })
+    }
+
+    /// The same inputs without the credit for a store that reports nothing.
+    pub(crate) fn without_inferred(&self) -> Self {
+        Self {
+            shared_tokens: self.shared_tokens.saturating_sub(self.inferred_tokens),
+            inferred_tokens: 0,
+            ..*self
+        }
     }
 
     /// Leading tokens cached in any tier.

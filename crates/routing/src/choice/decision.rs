@@ -109,6 +109,15 @@ impl Decision {
         eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min)
     }
 
+    /// The least TTFT without the credit for a store that reports nothing; `None` if no candidate has such a credit.
+    pub(crate) fn uninferred_first_token(&self) -> Option<Micros> {
+        self.candidates().iter().find(|c| c.inputs.inferred_tokens > 0)?;
+        let chosen = self.prefill_worker();
+        let may_compute = |c: &&Candidate| c.worker == chosen || c.ineligible_reason.is_none() || c.prefill_leg;
+        let times = self.candidates().iter().filter(may_compute);
+        times.map(|c| c.inputs.without_inferred().terms().ttft()).min()
+    }
+
     /// Whether an eligible worker has no request in flight.
     pub(crate) fn has_idle_worker(&self) -> bool {
         let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());

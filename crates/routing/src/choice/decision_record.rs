@@ -21,6 +21,8 @@ pub struct Choice {
     pub reason: Reason,
     /// Cached tokens that the worker that computes the prompt will reuse, by the committed view.
     pub predicted: Reuse,
+    /// The part of `predicted.shared` that the index doesn't list, and that is inferred from earlier turns.
+    pub inferred_tokens: u32,
     /// Leading tokens that a request in flight on the same worker is computing.
     pub speculative_tokens: u32,
     /// Cost on the worker that computes the prompt, including the transfer if the request is disaggregated.
@@ -34,6 +36,12 @@ pub struct Choice {
 }
 
 impl Choice {
+    /// The predicted tokens without the inferred ones. Only these say anything about the index, or about the worker's own caches.
+    #[must_use]
+    pub fn listed_tokens(&self) -> u32 {
+        self.predicted.tokens().saturating_sub(self.inferred_tokens)
+    }
+
     /// The worker that computes the prompt.
     #[must_use]
     pub fn prefill_worker(&self) -> WorkerId {
@@ -281,6 +289,8 @@ pub struct CandidateTerms {
     pub cpu_tokens: u32,
     /// Tokens after all others, cached in shared storage.
     pub shared_tokens: u32,
+    /// The part of `shared_tokens` that is inferred from earlier turns.
+    pub inferred_tokens: u32,
     /// Tokens after `cpu_tokens`, cached by a peer that the worker can fetch from.
     pub peer_tokens: u32,
     /// Leading tokens that a request in flight on this worker is computing.
@@ -332,6 +342,7 @@ impl From<&Candidate> for CandidateTerms {
             gpu_tokens: c.inputs.gpu_tokens,
             cpu_tokens: c.inputs.cpu_tokens,
             shared_tokens: c.inputs.shared_tokens,
+            inferred_tokens: c.inputs.inferred_tokens,
             peer_tokens: c.inputs.peer_tokens,
             speculative_tokens: c.inputs.speculative_tokens,
             new_tokens: c.terms.new_tokens,

@@ -317,7 +317,9 @@ impl<'a> Rater<'a> {
             ref costs,
             ..
         } = *worker;
-        let cached = self.cached.on(slot, state);
+        let mut cached = self.cached.on(slot, state);
+        let inferred_tokens = self.cached.inferred_tokens(state, cached);
+        cached.shared += inferred_tokens;
         let freed_tokens = freed_tokens(&state.facts, load);
         let duplicates = self.cached.duplicate_tokens(slot);
         let mut unreserved = self.typical.times(load.unexplained_waiting.into(), 1);
@@ -330,6 +332,7 @@ impl<'a> Rater<'a> {
             gpu_tokens: cached.gpu,
             cpu_tokens: cached.cpu,
             shared_tokens: cached.shared,
+            inferred_tokens,
             peer_tokens: cached.peer,
             speculative_tokens: self.cached.in_flight_tokens(slot),
             trust: state.prediction_error.trust(),

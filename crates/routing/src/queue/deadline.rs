@@ -49,7 +49,9 @@ pub(super) fn least_ttft(view: View<'_>, entry: &Entry, choice: &Decision) -> Mi
     let worker = view.worker(choice.prefill_worker(), entry.claim.class, "");
     let follows_media = worker.is_some_and(|worker| worker.load.own.media_prefills > 0);
 
-    let mut ttft = terms.ttft().since(entry.size.guessed);
+    // An inferred store changes where a request goes, but not whether it is rejected.
+    let ttft = choice.uninferred_first_token().unwrap_or_else(|| terms.ttft());
+    let mut ttft = ttft.since(entry.size.guessed);
     if entry.has_media || follows_media {
         // The wait in the engine depends on the sizes of earlier prompts, and on the memory that this prompt needs.
         ttft = ttft.since(Micros(terms.queue_us));

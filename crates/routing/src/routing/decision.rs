@@ -148,21 +148,19 @@ impl Routing {
         };
         let inputs = inputs_of(worker);
         let last = selection.plan.workers().1.and_then(inputs_of);
+        // An engine reads its own tiers in any case, but another engine's cache only if the request names that engine.
+        let remote = inputs.filter(|i| i.peer_tokens == 0 || selection.terms.fetch_us > 0);
         let choice = Choice {
             plan: selection.plan,
             runner_up: selection.runner_up,
             reason: selection.reason,
-            predicted: inputs.map_or_else(Reuse::default, |i| {
-                // An engine reads its own tiers in any case, but another engine's cache only if the request names that
-                // engine.
-                let reads_peer = i.peer_tokens == 0 || selection.terms.fetch_us > 0;
-                Reuse {
-                    gpu: i.gpu_tokens,
-                    cpu: i.cpu_tokens,
-                    shared: if reads_peer { i.shared_tokens } else { 0 },
-                    peer: if reads_peer { i.peer_tokens } else { 0 },
-                }
-            }),
+            predicted: Reuse {
+                gpu: inputs.map_or(0, |i| i.gpu_tokens),
+                cpu: inputs.map_or(0, |i| i.cpu_tokens),
+                shared: remote.map_or(0, |i| i.shared_tokens),
+                peer: remote.map_or(0, |i| i.peer_tokens),
+            },
+            inferred_tokens: remote.map_or(0, |i| i.inferred_tokens),
             speculative_tokens: inputs.map_or(0, |i| i.speculative_tokens),
             terms: selection.terms,
             risk: inputs

@@ -377,6 +377,9 @@ impl Routing {
         // If the worker was removed, the slot may belong to another worker.
         let is_same_worker = slot.is_none() || slot == self.fleet.slot(worker);
         let is_comparable = ticket.comparable && is_same_worker;
+        if let Some((test, cached)) = ticket.store_test.zip(cached) {
+            self.caches.stores.observe(test, cached);
+        }
         let Some((cached, state)) = cached.zip(self.fleet.by_id_mut(worker)) else {
             return;
         };
@@ -392,7 +395,7 @@ impl Routing {
         let is_excused = ticket.may_miss && cached < ticket.predicted;
         if ticket.tests_index && is_same_worker && !is_excused {
             // Such a store can only lengthen a hit, so a shorter one still shows a fault.
-            let listed = if state.facts.has_unindexed_store {
+            let listed = if state.facts.unindexed_store.is_some() {
                 cached.min(ticket.predicted)
             } else {
                 cached

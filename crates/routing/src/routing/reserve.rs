@@ -5,6 +5,7 @@ use cairn_index::Role;
 use super::ticket::{Awaited, Ticket};
 use super::token_count::TokenCount;
 use super::{CONFIRMATION_TTL, Routing};
+use crate::cache::inferred_stores::StoreTest;
 use crate::cache::overlay::OverlayId;
 use crate::cache::prediction_error::{TRUST_FULL, TRUST_MIN};
 use crate::cache::recency::Forecast;
@@ -88,14 +89,25 @@ impl Routing {
             }
         }
         let forecast = self.forecast(sending);
+        let store_test = self.store_test(sending);
         let turn = self.start_turn(now, choice, request, dispatch.as_ref());
         let arrived = dispatch.as_ref().map_or(now, |dispatch| dispatch.arrived);
         let mut ticket = Ticket {
             turn,
             forecast,
+            store_test,
             dispatch,
             ..self.ticket(sending, prefill, decode, &prefix)
         };
+        if let Some(test) = store_test
+            && choice.inferred_tokens == 0
+            && test.loaded_tokens() > 0
+        {
+            // The engine loads without a credit too, which shows when a slow store has recovered.
+            let mut inputs = *sending.inputs;
+            inputs.shared_tokens += test.loaded_tokens();
+            ticket.load = inputs.expected_load();
+        }
         if !ticket.is_background() {
             self.sizer(now)
                 .count_sent(choice, arrived, request.prompt_tokens, turn.as_ref());
@@ -279,6 +291,20 @@ impl Routing {
         self.fleet.get(sending.prefill)?.forecast(&previous)
     }
 
+    /// See [`Ticket::store_test`].
+    fn store_test(&self, sending: Outgoing<'_>) -> Option<StoreTest> {
+        let Outgoing { request, choice, .. } = sending;
+        if request.key_source != KeySource::Exact {
+            return None;
+        }
+        let facts = &self.fleet.get(sending.prefill)?.facts;
+        let previous = facts.unindexed_store.and(choice.rated.conversation.as_ref())?;
+        let listed = |inputs: &Inputs| (inputs.cached_tokens() - inputs.inferred_tokens).max(inputs.speculative_tokens);
+        let most_listed = choice.candidates().iter().map(|c| listed(&c.inputs)).max()?;
+        let listed_tokens = choice.listed_tokens().max(choice.speculative_tokens);
+        (self.caches.stores).test(previous, request.block_tokens, facts, listed_tokens, most_listed)
+    }
+
     /// A queue scan that is still valid has to read the request's workers again.
     fn update_scans(&mut self, sending: Outgoing<'_>) {
         if !self.queues.has_valid_scan(sending.now) {
@@ -295,7 +321,7 @@ impl Routing {
         }
     }
 
-    /// The ticket, without `turn`, `forecast`, `dispatch` and `class_share`.
+    /// The ticket, without `turn`, `forecast`, `store_test`, `dispatch` and `class_share`.
     fn ticket(
         &self,
         sending: Outgoing<'_>,
@@ -312,7 +338,7 @@ impl Routing {
         } = sending;
         let terms = &choice.terms;
         let worker = choice.prefill_worker();
-        let predicted = choice.predicted.tokens();
+        let predicted = choice.listed_tokens();
         let has_exact_keys = request.key_source == KeySource::Exact;
         let is_synced = self
             .worker(worker)
@@ -328,6 +354,7 @@ impl Routing {
             has_assumed_size: request.has_assumed_size(),
             turn: None,
             forecast: None,
+            store_test: None,
             dispatch: None,
             class_share: None,
             prompts: request.prompts.max(1),
@@ -378,7 +405,7 @@ impl Routing {
         let blocks = (choice.speculative_tokens / request.block_tokens.max(1)) as usize;
         let expires = now.plus(CONFIRMATION_TTL.since(EVENT_DELAY_MAX));
         let is_overdue = |key: &_| self.caches.speculative.is_ready_until(slot, *key, expires);
-        choice.speculative_tokens > choice.predicted.tokens()
+        choice.speculative_tokens > choice.listed_tokens()
             && !request.keys.get(blocks.wrapping_sub(1)).is_some_and(is_overdue)
     }
 }
@@ -393,7 +420,7 @@ fn is_size_in_doubt(decision: &Decision, inputs: &Inputs) -> bool {
 /// The hit of a later turn on the worker with these `inputs`; `None` if the worker has nothing of the conversation's own tokens.
 fn expected_hit(decision: &Decision, inputs: &Inputs) -> Option<ExpectedHit> {
     let previous = decision.rated.conversation?;
-    let tokens = decision.predicted.tokens().max(decision.speculative_tokens);
+    let tokens = decision.listed_tokens().max(decision.speculative_tokens);
     let is_cached = previous.ended.is_some() && tokens > previous.tokens.saturating_sub(previous.own_tokens);
     is_cached.then_some(ExpectedHit {
         tokens,

@@ -21,6 +21,8 @@ pub enum ResponseEvent<'a> {
     TransferFailed,
     /// The usage of a disaggregated request has the number of prompt tokens that the decode worker computed itself.
     DecodeComputed(u32),
+    /// The decode engine has reported the cached tokens of the prefill engine, which reports none itself.
+    HitRelayed(u32),
     /// The usage of a request with these media has this number of prompt tokens.
     PromptCounted(&'a Media, u64),
     /// The first token of a stream has come.
@@ -97,6 +99,11 @@ impl Routing {
                 if let Some(tokens) = self.media_sizes.learn(media, counted) {
                     ticket.prompt_tokens = tokens;
                     ticket.resized_tokens = tokens;
+                }
+            }
+            ResponseEvent::HitRelayed(tokens) => {
+                if let Some(test) = ticket.store_test.take() {
+                    self.caches.stores.observe(test, tokens);
                 }
             }
             ResponseEvent::Aborted => {

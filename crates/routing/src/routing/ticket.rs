@@ -3,6 +3,7 @@
 use cairn_index::WorkerId;
 
 use super::token_count::{Shown, TokenCount};
+use crate::cache::inferred_stores::StoreTest;
 use crate::cache::overlay::OverlayId;
 use crate::cache::recency::Forecast;
 use crate::cache::reported_misses::ExpectedHit;
@@ -28,6 +29,7 @@ pub struct Ticket {
     pub(super) decode: Option<ReservationId>,
     pub(super) speculative: Option<OverlayId>,
     pub(super) approximate: Option<OverlayId>,
+    /// See [`crate::Choice::listed_tokens`].
     pub(super) predicted: u32,
     /// Tokens that a disaggregated request's decode worker gets from the prefill worker.
     pub(super) transfer_tokens: u32,
@@ -67,6 +69,8 @@ pub struct Ticket {
     pub(super) turn: Option<Turn>,
     /// What the prefill worker has of an earlier turn, if the index can't match the request's keys.
     pub(super) forecast: Option<Forecast>,
+    /// `None` unless the hit will show whether a store that reports nothing has the earlier turn.
+    pub(super) store_test: Option<StoreTest>,
     pub(super) dispatch: Option<Dispatch>,
     pub(super) class_share: Option<ClassShare>,
     pub(crate) fingerprint: Fingerprint,

@@ -177,9 +177,17 @@ impl Routing {
         self.note_use(now, turn, &prompt);
     }
 
-    /// Adds the start or the end of a turn to the forecasts of its workers. A forecast begins when a usage has shown the size of media.
+    /// Adds the start or the end of a turn to the forecasts of its workers and their store. A worker's forecast begins when a usage has
+    /// shown the size of media.
     fn note_use(&mut self, now: Micros, turn: &Turn, prompt: &Prompt) {
         let has_ended = turn.phase != Phase::Started;
+        if has_ended
+            && !turn.is_uncomputed
+            && let Some(state) = self.fleet.by_id(turn.worker)
+        {
+            self.caches.stores.on_written(now, prompt, &state.facts);
+        }
+
         for worker in std::iter::once(turn.worker).chain(turn.copied_to) {
             let state = self.fleet.by_id_mut(worker);
             let Some(state) = state.filter(|state| prompt.started >= state.cached_since) else {

@@ -4,7 +4,7 @@ use cairn_cli::output::counted;
 use cairn_fleet::engine_model::{Micros, Profile, Timing};
 use cairn_page::{grouped, percent};
 use cairn_replay::trace::{Trace, TraceSummary};
-use cairn_replay::{Model, Options, Scenario};
+use cairn_replay::{Model, Options, Scenario, StoreView};
 
 use crate::replay::args::ReplayArgs;
 use crate::replay::fleet::{Fleet, Hardware};
@@ -92,7 +92,14 @@ pub fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
             options.shared_tokens > 0,
             format!("a shared store of {} tokens", grouped(options.shared_tokens)),
         ),
-        (!options.shared_known, "the routers don't know its blocks".into()),
+        (
+            options.shared_tokens > 0 && options.shared_view == StoreView::Inferred,
+            "the routers infer its blocks".into(),
+        ),
+        (
+            options.shared_tokens > 0 && options.shared_view == StoreView::Hidden,
+            "the routers don't know of it".into(),
+        ),
         (
             options.peer_fetch,
             format!(

@@ -1,27 +1,36 @@
 //! Finds the workers that load blocks from a store that the index doesn't list, such as Mooncake Store.
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use super::worker::Worker;
 use crate::fleet::directories::Directories;
 use crate::fleet::stores::Store;
 
-/// Marks those workers. A store that an engine only may have doesn't count, because that guess would hide real faults.
-pub(super) fn assign(workers: &mut [Worker], stores: &[Store], directories: &Directories) {
+/// The id of a store that only a setting names. All engines of a pool with that setting share it.
+const DECLARED: u64 = 0;
+
+/// Sets the stores of the workers of `pool`. A store that an engine only may have doesn't count, because that guess would hide real faults.
+pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], directories: &Directories) {
     for worker in workers {
-        let is_indexed = stores.iter().any(|store| store.is_read_on(&worker.spec.host));
-        worker.has_unindexed_store =
-            worker.spec.description.has_unindexed_store || (!is_indexed && shows_store(worker, directories));
+        let store = if worker.spec.description.has_unindexed_store {
+            Some(DECLARED)
+        } else if stores.iter().any(|store| store.is_read_on(&worker.spec.host)) {
+            None
+        } else {
+            shown_store(worker, directories)
+        };
+        worker.unindexed_store = store.map(|store| xxh3_64_with_seed(pool.as_bytes(), store));
     }
 }
 
-/// Whether the engine shows another store than its agent's directory.
-fn shows_store(worker: &Worker, directories: &Directories) -> bool {
-    if worker.spec.description.caching.store.is_some() {
-        return true;
-    }
+/// The store that the engine shows, unless that is its agent's directory.
+fn shown_store(worker: &Worker, directories: &Directories) -> Option<u64> {
     // An agent of 0.10.0 registers nothing about the caches, so the router's own reading counts too.
-    let Some(settings) = worker.engine.settings() else {
-        return false;
-    };
-    let is_directory = settings.cache.has_directory == Some(true) && directories.of_worker(worker.id).next().is_some();
-    !is_directory && settings.cache.caching("").store.is_some()
+    worker.spec.description.caching.store.or_else(|| {
+        let cache = &worker.engine.settings()?.cache;
+        if cache.has_directory == Some(true) && directories.of_worker(worker.id).next().is_some() {
+            return None;
+        }
+        cache.caching(&worker.spec.host).store
+    })
 }

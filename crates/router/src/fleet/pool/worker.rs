@@ -30,8 +30,8 @@ pub(crate) struct Worker {
     pub group: Option<Arc<Group>>,
     /// What salts do on the worker. `Pool::complete` sets it.
     pub salting: Salting,
-    /// Whether the worker loads blocks from a store that the index doesn't list. `Pool::complete` sets it.
-    pub has_unindexed_store: bool,
+    /// The id of a store that the worker loads blocks from, and that the index doesn't list. `Pool::complete` sets it.
+    pub unindexed_store: Option<u64>,
     /// Whether the worker or its group is being drained, and so takes no new requests.
     pub draining: bool,
     /// Whether the index knows the worker's blocks exactly.

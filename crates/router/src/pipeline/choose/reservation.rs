@@ -98,6 +98,11 @@ impl Reservation {
         self.change(ResponseEvent::PrefillDone);
     }
 
+    /// The decode engine has reported the prefill engine's number of cached tokens.
+    pub(crate) fn hit_relayed(&self, tokens: u64) {
+        self.change(ResponseEvent::HitRelayed(u32::try_from(tokens).unwrap_or(u32::MAX)));
+    }
+
     /// When the prefill engine was done.
     pub(crate) fn prefilled(&self) -> Option<Instant> {
         self.usage.lock().prefilled

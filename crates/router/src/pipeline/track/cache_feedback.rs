@@ -46,7 +46,8 @@ impl CacheFeedback {
         }
         let keys = || request.block_keys().iter().take(REUSED_KEYS_MAX);
         let lost_events = matches!(worker.sync_state, SyncState::Degraded(DegradedReason::Gap));
-        let loads = choice.predicted.cpu + choice.predicted.shared > 0;
+        let file_tokens = choice.predicted.shared.saturating_sub(choice.inferred_tokens);
+        let loads = choice.predicted.cpu + file_tokens > 0;
         let directories = request.pool.directories.of_worker(worker.id);
         Self {
             directories: directories.map(|(store, rule)| (store, rule.tokens())).collect(),
@@ -54,9 +55,9 @@ impl CacheFeedback {
             is_exact: matches!(worker.sync_state, SyncState::Exact)
                 && request.key_source == KeySource::Exact
                 && !request.files.is_empty(),
-            has_unindexed_store: worker.has_unindexed_store,
+            has_unindexed_store: worker.unindexed_store.is_some(),
             own_tokens: choice.predicted.gpu + choice.predicted.cpu,
-            file_tokens: choice.predicted.shared,
+            file_tokens,
             reuse: lost_events.then(|| v1::Reused {
                 worker: worker.id.0,
                 root: request.anchor.0,

@@ -230,6 +230,10 @@ impl Description {
             number("gen_ai.usage.input_tokens", ended.input_tokens),
             number("gen_ai.usage.output_tokens", ended.output_tokens),
             number("gen_ai.usage.cache_read.input_tokens", ended.cached_tokens),
+            number(
+                "cairn.inferred_tokens",
+                (progress.inferred_tokens > 0).then_some(progress.inferred_tokens.into()),
+            ),
             progress
                 .ttft
                 .map(|time| KeyValue::new("gen_ai.response.time_to_first_chunk", time.as_secs_f64())),

@@ -52,6 +52,8 @@ pub(crate) struct Progress {
     pub prompt_tokens: Option<u32>,
     /// The cache hit that the last decision expected.
     pub predicted: Reuse,
+    /// The part of that hit which is inferred to be in a store.
+    pub inferred_tokens: u32,
     /// The worker that the last attempt was asked to fetch blocks from.
     pub peer: Option<Arc<str>>,
     /// The wait at the engine that the last decision expected.
@@ -132,6 +134,7 @@ impl Progress {
             account: None,
             prompt_tokens: None,
             predicted: Reuse::default(),
+            inferred_tokens: 0,
             peer: None,
             queue_us: 0,
             waited: None,

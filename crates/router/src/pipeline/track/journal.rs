@@ -152,6 +152,7 @@ impl Journal {
         entries.name_worker(name);
         let progress = &mut entries.progress;
         progress.predicted = choice.predicted;
+        progress.inferred_tokens = choice.inferred_tokens;
         progress.queue_us = choice.terms.queue_us;
         progress.overflowed |= matches!(choice.reason, Reason::Overflow | Reason::LastResort);
     }
@@ -173,6 +174,7 @@ impl Journal {
         let Some(entries) = &mut self.entries else { return };
         entries.name_worker(name);
         entries.progress.predicted = Reuse::default();
+        entries.progress.inferred_tokens = 0;
         entries.progress.peer = None;
         entries.diagnosis = None;
     }

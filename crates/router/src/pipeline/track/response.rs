@@ -110,7 +110,7 @@ impl TrackedResponse {
         // Another rank's number of cached tokens says nothing about this rank's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
         let reader = chosen.fleet.worker(chosen.choice.prefill_worker());
-        let has_unindexed_store = reader.is_some_and(|(_, worker)| worker.has_unindexed_store);
+        let has_unindexed_store = reader.is_some_and(|(_, worker)| worker.unindexed_store.is_some());
         // An engine repeats the id that it got, which isn't the client's.
         head.headers.insert(REQUEST_ID, exchange.request_id.clone());
         if exchange.debug {
@@ -425,6 +425,9 @@ impl TrackedResponse {
             prefilled: reservation.prefilled(),
             speeds: None,
         };
+        if let (AttemptResult::Done { .. }, Some(tokens), true) = (ending, reported, summary.is_hit_relayed) {
+            reservation.hit_relayed(tokens);
+        }
         let predicted = reservation.predicted();
         if let (AttemptResult::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
             // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong. A store outside

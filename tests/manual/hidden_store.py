@@ -1,0 +1,107 @@
+"""Measures what it is worth that routers know a shared store's blocks, and writes the table into docs/replay-results.md.
+
+Replays are cached for each build of the program, so an interrupted run continues. CAIRN_DATA names the directory of the public traces."""
+
+import argparse
+import hashlib
+import json
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from statistics import mean
+from typing import Any, NamedTuple
+
+from headline import AGENTS, COPY_DELAYS_MS, MANUAL, ROOT, overlaid, table_of
+
+HEAD = "| engines | CPU tier | TPOT SLO | store's GB/s | known | hidden | gain in points |\n|---|---|---|---|---|---|---|\n"
+PROFILE = "llama-70b-fp8-4xh100"
+CPU_TOKENS = 4_000_000
+# The store never evicts.
+STORE_TOKENS = 1_000_000_000
+
+
+class Fleet(NamedTuple):
+    prefill: int
+    # The decode engines, or the aggregated ones.
+    others: int
+    has_tier: bool
+    tpot_ms: int = 50
+    store_gb_s: int = 20
+    copies: int = 5
+    routers: int = 2
+
+    def options(self) -> str:
+        engines = f"--prefill {self.prefill} --decode {self.others}" if self.prefill else f"--engines {self.others}"
+        slos = " ".join(f"--{kind}-ttft 10s --{kind}-tpot {self.tpot_ms}ms" for kind in ("slo", "target"))
+        return f"{engines} --routers {self.routers} --cpu-tokens {CPU_TOKENS * self.has_tier} --shared-tokens {STORE_TOKENS} {slos}"
+
+    def first_cells(self) -> str:
+        engines = f"{self.prefill}P + {self.others}D" if self.prefill else str(self.others)
+        load = "" if self.copies == Fleet._field_defaults["copies"] else ", small load"
+        return f"| {engines}{load} | {'yes' if self.has_tier else 'no'} | {self.tpot_ms} ms | {self.store_gb_s} |"
+
+
+FLEETS = [
+    *(Fleet(*roles, has_tier=True) for roles in [(4, 5), (3, 5), (4, 4), (3, 4)]),
+    *(Fleet(*roles, has_tier=True, tpot_ms=25) for roles in [(5, 6), (4, 6), (4, 5)]),
+    *(Fleet(*roles, has_tier=True, store_gb_s=5) for roles in [(4, 5), (3, 5)]),
+    *(Fleet(0, engines, has_tier=True) for engines in (11, 10, 9)),
+    *(Fleet(*roles, has_tier=False) for roles in [(4, 5), (3, 5)]),
+    *(Fleet(0, engines, has_tier=False, copies=2, routers=1) for engines in (5, 4)),
+]
+
+
+class Replays:
+    def __init__(self, program: Path, data: Path, folder: Path) -> None:
+        self.program, self.folder = program, folder
+        self.build = hashlib.sha256(program.read_bytes()).hexdigest()
+        for copies in {fleet.copies for fleet in FLEETS}:
+            for overlay in range(len(COPY_DELAYS_MS)):
+                (folder / f"agents-{copies}-{overlay + 1}.jsonl").write_text(overlaid(AGENTS, copies, data, overlay))
+        [profile] = [each for each in self.replay("--list-profiles")["profiles"] if each["name"] == PROFILE]
+        for speed in {fleet.store_gb_s for fleet in FLEETS}:
+            own = {"tokens": profile["capacity_tokens"], "shared_load_token_s": profile["kv_bytes_per_token"] / (speed * 1e9)}
+            (folder / f"store-{speed}.json").write_text(json.dumps(profile["timing"] | own))
+
+    def replay(self, options: str) -> Any:
+        report = self.folder / f"{hashlib.sha256((self.build + options).encode()).hexdigest()[:16]}.json"
+        if not report.exists():
+            command = [self.program, "replay", "--json", *options.split()]
+            done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
+            if done.returncode:
+                raise RuntimeError(f"`cairn replay {options}` failed:\n{done.stderr}")
+            report.write_text(done.stdout)
+        return json.loads(report.read_text())
+
+    def percents(self, fleet: Fleet, more: str) -> list[float]:
+        """The SLO attainment on each overlay."""
+        options = f"--timing store-{fleet.store_gb_s}.json --block-size 512 --policies kv --seeds 1 --threads 1 --no-sizing {fleet.options()}"
+        traces = (f"agents-{fleet.copies}-{overlay + 1}.jsonl" for overlay in range(len(COPY_DELAYS_MS)))
+        return [100 * self.replay(f"--trace {trace} {options} {more}")["runs"][0]["goodput"]["request_share"] for trace in traces]
+
+    def row(self, fleet: Fleet) -> str:
+        known, hidden = self.percents(fleet, ""), self.percents(fleet, "--hide-shared")
+        cells = " | ".join(", ".join(f"{percent:.1f} %" for percent in arm) for arm in (known, hidden))
+        row = f"{fleet.first_cells()} {cells} | {mean(known) - mean(hidden):z.1f} |\n".replace(" -", " −")
+        print(row, end="", flush=True)
+        return row
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", type=Path, nargs="?", default=ROOT / "target/release/cairn")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="rows that are measured at the same time")
+    parser.add_argument("--cache", type=Path, default=ROOT / "target/hidden-store", help="directory for traces and reports")
+    arguments = parser.parse_args()
+    data = Path(os.environ.get("CAIRN_DATA") or parser.error("set CAIRN_DATA; `tests/fixtures/setup.sh traces` downloads the traces"))
+    arguments.cache.mkdir(parents=True, exist_ok=True)
+    replays = Replays(arguments.program.resolve(), data, arguments.cache)
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        table = HEAD + "".join(pool.map(replays.row, FLEETS))
+    page = (ROOT / MANUAL).read_text()
+    (ROOT / MANUAL).write_text(page.replace(table_of(page, HEAD), table))
+
+
+if __name__ == "__main__":
+    main()
