@@ -47,8 +47,8 @@ def write_tokenizer(directory: Path, letters: str) -> list[str]:
     return [stem[1:] for stem in stems[1:]]
 
 
-@pytest.mark.parametrize(("cores", "models", "tokenizers"), [(2, 1, 1), (64, 4, 2)])
-def test_router_memory_follows_the_formula(start, tmp_path, cores, models, tokenizers):
+@pytest.mark.parametrize(("cores", "models", "tokenizers", "has_new_words"), [(2, 1, 1, False), (64, 4, 2, False), (2, 1, 1, True)])
+def test_router_memory_follows_the_formula(start, tmp_path, cores, models, tokenizers, has_new_words):
     """Each model has its own copy of a tokenizer's files. The conversations don't fit into `prompt_cache_bytes`."""
     names = [f"m{at}" for at in range(models)]
     for at, name in enumerate(names):
@@ -79,7 +79,9 @@ def test_router_memory_follows_the_formula(start, tmp_path, cores, models, token
         rng, messages, peak = random.Random(number), [], 0
         # I/O threads encode the short messages, and other threads the long ones.
         for count in (200, 10_000, 200, 10_000, 200):
-            messages.append({"role": "user", "content": " ".join(rng.choices(words, k=count))})
+            # As in base64, nearly each word is new to the encoder's tables.
+            chosen = [word + rng.choice(words) for word in rng.choices(words, k=count)] if has_new_words else rng.choices(words, k=count)
+            messages.append({"role": "user", "content": " ".join(chosen)})
             assert client.post(f"{url}/v1/chat/completions", {"model": names[number % models], "messages": messages}).status == 200
             messages.append({"role": "assistant", "content": "hello"})
             engines[number % models].seen.clear()

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from headline import AGENTS, COPY_DELAYS_MS, MANUAL, ROOT, overlaid, table_of
 
-HEAD = "| engines | CPU tier | TPOT SLO | store's GB/s | known | hidden | gain in points |\n|---|---|---|---|---|---|---|\n"
+HEAD = "| engines | CPU tier | TPOT SLO | store | indexed | inferred | hidden | error of inferred hits |\n|---|---|---|---|---|---|---|---|\n"
 PROFILE = "llama-70b-fp8-4xh100"
 CPU_TOKENS = 4_000_000
-# The store never evicts.
-STORE_TOKENS = 1_000_000_000
+# Such a store never evicts.
+ALL_TOKENS = 1_000_000_000
 
 
 class Fleet(NamedTuple):
@@ -28,18 +28,20 @@ class Fleet(NamedTuple):
     has_tier: bool
     tpot_ms: int = 50
     store_gb_s: int = 20
+    store_tokens: int = ALL_TOKENS
     copies: int = 5
     routers: int = 2
 
     def options(self) -> str:
         engines = f"--prefill {self.prefill} --decode {self.others}" if self.prefill else f"--engines {self.others}"
         slos = " ".join(f"--{kind}-ttft 10s --{kind}-tpot {self.tpot_ms}ms" for kind in ("slo", "target"))
-        return f"{engines} --routers {self.routers} --cpu-tokens {CPU_TOKENS * self.has_tier} --shared-tokens {STORE_TOKENS} {slos}"
+        return f"{engines} --routers {self.routers} --cpu-tokens {CPU_TOKENS * self.has_tier} --shared-tokens {self.store_tokens} {slos}"
 
     def first_cells(self) -> str:
         engines = f"{self.prefill}P + {self.others}D" if self.prefill else str(self.others)
         load = "" if self.copies == Fleet._field_defaults["copies"] else ", small load"
-        return f"| {engines}{load} | {'yes' if self.has_tier else 'no'} | {self.tpot_ms} ms | {self.store_gb_s} |"
+        size = "" if self.store_tokens == ALL_TOKENS else f", {self.store_tokens / 1e6:g} M tokens"
+        return f"| {engines}{load} | {'yes' if self.has_tier else 'no'} | {self.tpot_ms} ms | {self.store_gb_s} GB/s{size} |"
 
 
 FLEETS = [
@@ -74,16 +76,17 @@ class Replays:
             report.write_text(done.stdout)
         return json.loads(report.read_text())
 
-    def percents(self, fleet: Fleet, more: str) -> list[float]:
-        """The SLO attainment on each overlay."""
+    def runs(self, fleet: Fleet, view: str) -> list[Any]:
+        """One run on each overlay."""
         options = f"--timing store-{fleet.store_gb_s}.json --block-size 512 --policies kv --seeds 1 --threads 1 --no-sizing {fleet.options()}"
         traces = (f"agents-{fleet.copies}-{overlay + 1}.jsonl" for overlay in range(len(COPY_DELAYS_MS)))
-        return [100 * self.replay(f"--trace {trace} {options} {more}")["runs"][0]["goodput"]["request_share"] for trace in traces]
+        return [self.replay(f"--trace {trace} {options} --shared-view {view}")["runs"][0] for trace in traces]
 
     def row(self, fleet: Fleet) -> str:
-        known, hidden = self.percents(fleet, ""), self.percents(fleet, "--hide-shared")
-        cells = " | ".join(", ".join(f"{percent:.1f} %" for percent in arm) for arm in (known, hidden))
-        row = f"{fleet.first_cells()} {cells} | {mean(known) - mean(hidden):z.1f} |\n".replace(" -", " −")
+        indexed, inferred, hidden = (self.runs(fleet, view) for view in ("indexed", "inferred", "hidden"))
+        cells = " | ".join(f"{100 * mean(run['goodput']['request_share'] for run in arm):.1f} %" for arm in (indexed, inferred, hidden))
+        error = mean(run["predicted_hit"] - run["hit"] for run in inferred)
+        row = f"{fleet.first_cells()} {cells} | {100 * error:z.1f} % |\n".replace(" -", " −")
         print(row, end="", flush=True)
         return row
 

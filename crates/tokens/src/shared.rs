@@ -14,8 +14,8 @@ use std::sync::{Arc, Weak};
 /// Models that are loaded with the same value share their vocabularies and one cache.
 #[derive(Debug)]
 pub struct Shared {
-    /// By the digest of their files, and by that of the tokens which these files add. Locked while one is built: equal ones are then built once, and only one file is parsed
-    /// at a time.
+    /// By the digest of their files, and by that of the tokens which these files add. Locked while one is built: equal ones are
+    /// then built once, and only one file is parsed at a time.
     vocabularies: Mutex<HashMap<Digest, Weak<Vocabulary>>>,
     /// The number of vocabularies that were ever built.
     built: AtomicU64,

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
-use cairn_replay::{Model, Options, Report, Scenario};
+use cairn_replay::{Model, Options, Report, Scenario, StoreView};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::instructions;
 
@@ -305,17 +305,17 @@ fn engines_load_blocks_of_others_from_shared_store() {
 #[test]
 fn hidden_store_gives_hits_that_routers_do_not_predict() {
     let trace = contexts(400).faster(3.0);
-    let with = |shared_tokens, shared_known| {
+    let with = |shared_tokens, shared_view| {
         let options = Options {
             shared_tokens,
-            shared_known,
+            shared_view,
             ..options()
         };
         run(&trace, &["random"], &options).runs.remove(0)
     };
-    let alone = with(0, true);
-    let known = with(10_000_000, true);
-    let hidden = with(10_000_000, false);
+    let alone = with(0, StoreView::Indexed);
+    let known = with(10_000_000, StoreView::Indexed);
+    let hidden = with(10_000_000, StoreView::Hidden);
 
     assert!(known.hit > alone.hit + 0.2 && (known.predicted_hit - known.hit).abs() < 0.05);
     assert!((hidden.hit - known.hit).abs() < 0.01, "{hidden:?}");

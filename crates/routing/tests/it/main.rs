@@ -16,6 +16,7 @@ mod hand_over;
 mod herd;
 mod hints;
 mod hostile_numbers;
+mod inferred_stores;
 mod large_fleets;
 mod policies;
 mod policy_pairs;

@@ -414,6 +414,17 @@ fn malicious_templates_are_stopped_without_panic() {
 }
 
 #[test]
+fn indentation_counts_against_the_limit_of_a_template() {
+    let deep = (0..100).fold(json!(vec![0; 50_000]), |inner, _| json!([inner]));
+    let with = |template: &str| {
+        let messages = json!([{"role": "user", "content": "x"}]);
+        render(&json!({"messages": messages, "chat_template": template, "chat_template_kwargs": {"deep": deep}}))
+    };
+    assert!(with("{{ deep | tojson }}").is_ok());
+    assert!(with("{{ deep | tojson(indent=4) }}").is_err());
+}
+
+#[test]
 fn invalid_request_error_names_the_field() {
     for (body, field) in [
         (json!([]), "body"),

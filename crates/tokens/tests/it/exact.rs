@@ -348,7 +348,13 @@ fn only_equal_tokenizers_share_a_vocabulary_and_ids() {
         ModelTokens::load(dir.path(), options).unwrap()
     };
     let file = embedded_file();
-    let tuned = ["a", "b"].map(|template| load(&file, json!({"chat_template": template})));
+    // The last one gives a further role to a token that is special anyway.
+    let configs = [
+        json!({"chat_template": "a"}),
+        json!({"chat_template": "b"}),
+        json!({"pad_token": "<|im_end|>"}),
+    ];
+    let tuned = configs.map(|config| load(&file, config));
     assert_eq!(shared.vocabularies(), 1);
     let other = load(&file, json!({"eos_token": "one text"}));
     assert_eq!(shared.vocabularies(), 2);
@@ -406,6 +412,19 @@ fn budget_stops_encoding_and_returns_partial_ids() {
         part.ids.len(),
         whole.len()
     );
+}
+
+#[test]
+fn encoding_stops_before_a_huge_word() {
+    let tokens = ModelTokens::embedded().unwrap();
+    let mut terms = Terms {
+        scope: Digest::default(),
+        keep_going: &mut |_| true,
+    };
+    let text = format!("Some words<|im_end|>{}", "acgt".repeat(20_000));
+    let part = tokens.encode_prompt_within(&text, false, &mut terms).unwrap();
+    assert_eq!(part.end, cairn_tokens::PromptEnd::Budget);
+    assert_eq!(part.ids, tokens.encode_prompt("Some words<|im_end|>", false).unwrap());
 }
 
 #[test]

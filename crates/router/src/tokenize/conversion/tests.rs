@@ -185,6 +185,19 @@ fn warm_ids_equal_cold_ids_in_long_sessions() {
 }
 
 #[test]
+fn equal_messages_are_not_the_same() {
+    let message = serde_json::json!({"role": "user", "content": "again"});
+    let body = serde_json::json!({"messages": [message, message]});
+    let ids = |test: &str| {
+        let router = Router::new(&format!("{{{{ {test} }}}}"), &Shared::new(1 << 20), 1 << 20);
+        router.serve(Endpoint::Chat, ENGINES[0], "", &body);
+        router.serve(Endpoint::Chat, ENGINES[0], "", &body).unwrap().ids
+    };
+    assert!(ids("messages[0] is sameas false").is_some());
+    assert_eq!(ids("messages[0] is sameas(messages[1])"), None);
+}
+
+#[test]
 fn turn_costs_what_is_new_and_only_for_its_tenant() {
     let router = Router::new(EMBEDDED_FILES[2].1, &Shared::new(16 << 20), 64 << 20);
     for (endpoint, engine) in APIS.into_iter().flat_map(|api| ENGINES.map(|engine| (api, engine))) {
