@@ -30,12 +30,11 @@ class Fleet(NamedTuple):
     store_gb_s: int = 20
     store_tokens: int = ALL_TOKENS
     copies: int = 5
-    routers: int = 2
 
     def options(self) -> str:
         engines = f"--prefill {self.prefill} --decode {self.others}" if self.prefill else f"--engines {self.others}"
         slos = " ".join(f"--{kind}-ttft 10s --{kind}-tpot {self.tpot_ms}ms" for kind in ("slo", "target"))
-        return f"{engines} --routers {self.routers} --cpu-tokens {CPU_TOKENS * self.has_tier} --shared-tokens {self.store_tokens} {slos}"
+        return f"{engines} --routers 2 --cpu-tokens {CPU_TOKENS * self.has_tier} --shared-tokens {self.store_tokens} {slos}"
 
     def first_cells(self) -> str:
         engines = f"{self.prefill}P + {self.others}D" if self.prefill else str(self.others)
@@ -44,13 +43,13 @@ class Fleet(NamedTuple):
         return f"| {engines}{load} | {'yes' if self.has_tier else 'no'} | {self.tpot_ms} ms | {self.store_gb_s} GB/s{size} |"
 
 
+SMALL = Fleet(0, 4, has_tier=False, copies=2)
 FLEETS = [
-    *(Fleet(*roles, has_tier=True) for roles in [(4, 5), (3, 5), (4, 4), (3, 4)]),
-    *(Fleet(*roles, has_tier=True, tpot_ms=25) for roles in [(5, 6), (4, 6), (4, 5)]),
-    *(Fleet(*roles, has_tier=True, store_gb_s=5) for roles in [(4, 5), (3, 5)]),
-    *(Fleet(0, engines, has_tier=True) for engines in (11, 10, 9)),
-    *(Fleet(*roles, has_tier=False) for roles in [(4, 5), (3, 5)]),
-    *(Fleet(0, engines, has_tier=False, copies=2, routers=1) for engines in (5, 4)),
+    *(Fleet(*roles, has_tier=True) for roles in [(4, 5), (4, 4), (3, 4), (0, 9)]),
+    Fleet(4, 5, has_tier=True, tpot_ms=25),
+    Fleet(4, 5, has_tier=False),
+    *(SMALL._replace(store_tokens=tokens) for tokens in (ALL_TOKENS, 12_000_000, 6_000_000, 2_000_000, 200_000)),
+    SMALL._replace(store_gb_s=1),
 ]
 
 
@@ -77,10 +76,11 @@ class Replays:
         return json.loads(report.read_text())
 
     def runs(self, fleet: Fleet, view: str) -> list[Any]:
-        """One run on each overlay."""
-        options = f"--timing store-{fleet.store_gb_s}.json --block-size 512 --policies kv --seeds 1 --threads 1 --no-sizing {fleet.options()}"
+        """The runs on all overlays. Small loads vary more, so they get more seeds."""
+        seeds = 4 if fleet.copies == SMALL.copies else 1
+        options = f"--timing store-{fleet.store_gb_s}.json --block-size 512 --policies kv --seeds {seeds} --threads 1 --no-sizing"
         traces = (f"agents-{fleet.copies}-{overlay + 1}.jsonl" for overlay in range(len(COPY_DELAYS_MS)))
-        return [self.replay(f"--trace {trace} {options} --shared-view {view}")["runs"][0] for trace in traces]
+        return [run for trace in traces for run in self.replay(f"--trace {trace} {options} {fleet.options()} --shared-view {view}")["runs"]]
 
     def row(self, fleet: Fleet) -> str:
         indexed, inferred, hidden = (self.runs(fleet, view) for view in ("indexed", "inferred", "hidden"))

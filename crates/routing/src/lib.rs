@@ -124,6 +124,3 @@ pub mod thresholds {
 
 use health::retry_budget::RetryBudget;
 use ids::Slot;
-/// XP
-pub static XP: std::sync::LazyLock<u32> =
-    std::sync::LazyLock::new(|| std::env::var("XP").map_or(0, |x| x.parse().unwrap_or(0)));

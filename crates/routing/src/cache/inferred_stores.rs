@@ -137,12 +137,7 @@ impl InferredStores {
         if test.is_last_copy {
             store.losses = store.losses << 1 | u32::from(test.forecast.is_lost(cached_tokens));
             let losses = store.losses.count_ones();
-            let limit = if *crate::XP > 0 {
-                *crate::XP % 100
-            } else {
-                LOSSES_TO_SUSPEND
-            };
-            store.is_too_small = losses >= limit || (store.is_too_small && losses > limit / 2);
+            store.is_too_small = losses >= LOSSES_TO_SUSPEND || (store.is_too_small && losses > LOSSES_TO_SUSPEND / 2);
         }
         if !is_telling(test.listed_tokens, test.stored_tokens) {
             return;

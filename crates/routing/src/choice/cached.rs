@@ -106,7 +106,7 @@ impl<'a> Cached<'a> {
             return 0;
         };
         let speeds = &state.speeds;
-        if speeds.is_shared_measured && speeds.shared_ns_per_token > speeds.prefill_ns_per_token && *crate::XP < 100 {
+        if speeds.is_shared_measured && speeds.shared_ns_per_token > speeds.prefill_ns_per_token {
             return 0;
         }
         let stored = self.stored.iter().find(|(store, _)| *store == key);
