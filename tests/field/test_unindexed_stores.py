@@ -115,3 +115,34 @@ def test_only_a_report_shows_an_eviction_from_a_store(today: Testbed, has_store:
     assert causes_of_request(None) == {unreported}
     wait_for_explanation()
     assert causes_of_request(len(DOCUMENT)) == {"evicted"}
+
+
+@pytest.mark.parametrize("kind", WITH_STORE)
+def test_hit_on_another_engine_earns_the_store_credit(today: Testbed, kind: str) -> None:
+    (first, settings), (second, _) = WITH_STORE[kind](), WITH_STORE[kind]()
+    index = today.index()
+    sockets = {engine: EventSocket() for engine in (first, second)}
+    today.agent(index, [{"url": engine.url, "events": {"endpoint": each.endpoint}, **settings} for engine, each in sockets.items()])
+    router = today.router_of(index, [first, second])
+
+    def use_only(engine: MockEngine, cached: int) -> None:
+        usage = {"prompt_tokens": PROMPT_TOKENS, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": cached}}
+        engine.routes["/v1/completions"] = lambda _: Reply(200, {"choices": [{"text": "x"}], "usage": usage})
+        for each in sockets:
+            today.run("drain", each.url, "--index", index, *["--undo"] * (each is engine))
+        eligible = lambda: [worker["engine_url"] for worker in router.status()["workers"] if worker["eligible"]]  # noqa: E731
+        wait_until("only one engine gets requests", lambda: eligible() == [engine.url])
+
+    def move(seed: int) -> tuple[int, int]:
+        """Returns the inferred tokens of a second turn on the other engine, and its predicted hit."""
+        prompt = tokens(seed, PROMPT_TOKENS)
+        use_only(first, 0)
+        predicted_and_cached(router, prompt)
+        use_only(second, PROMPT_TOKENS)
+        prompt += tokens(seed + 100, BLOCK)
+        rows = router.explain({"model": "m", "prompt": prompt})["candidates"]
+        [inferred] = [row["inferred_tokens"] for row in rows if row["worker"].startswith(second.url)]
+        return inferred, predicted_and_cached(router, prompt)[0]
+
+    assert move(1) == (0, 0)
+    assert move(2) == (PROMPT_TOKENS, PROMPT_TOKENS)

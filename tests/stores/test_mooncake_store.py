@@ -143,6 +143,25 @@ def test_healthy_fleet_has_no_finding(site: Site, bed: Testbed) -> None:
     fleet.check_events()
 
 
+def test_credit_follows_a_conversation_to_another_engine(site: Site, bed: Testbed) -> None:
+    fleet = Fleet(bed, site.store, [site.first, site.second])
+
+    def move() -> tuple[Credit, Credit, int]:
+        """Returns the second engine's credits for the tenant and for another one, and its hit."""
+        prompt = new_prompt()
+        fleet.write_at(site.first, "legal", prompt)
+        prompt += tokens(next(SEEDS), TURN_TOKENS)
+        fleet.use_only(site.second)
+        own, foreign = (fleet.credits(tenant, prompt)[site.second.reader.url] for tenant in ("legal", "medical"))
+        return own, foreign, fleet.ask_at(site.second, "legal", prompt).cached_tokens
+
+    # The first move shows that the engines share the store.
+    move()
+    own, foreign, hit = move()
+    assert hit >= BLOCK_TOKENS
+    assert (own, foreign) == (Credit(shared=pytest.approx(hit, rel=0.07)), Credit())
+
+
 def test_answers_stay_right_when_the_store_dies(site: Site, bed: Testbed) -> None:
     """At first, the master still lists the blocks of the dead client. This test must be the last, because it ends the store."""
     fleet = Fleet(bed, site.store, [site.first, site.second])
