@@ -255,6 +255,7 @@ mod tests {
 
     fn choice(plan: Plan, peer: u32) -> Choice {
         Choice {
+            inferred_tokens: 0,
             plan,
             runner_up: None,
             reason: Reason::LeastCost,
