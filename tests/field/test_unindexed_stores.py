@@ -84,10 +84,10 @@ def test_only_shorter_hits_are_a_fault_with_a_store(today: Testbed, kind: str) -
     assert site.drift() > 0
 
 
-@pytest.mark.parametrize("settings", [{}, {"revision": "v1"}])
-def test_longer_hits_are_a_fault_without_a_known_store(today: Testbed, settings: dict[str, Any]) -> None:
-    """With a named revision, routers only guess that vLLM may have a store."""
-    site = Site(today, vllm(), settings)
+@pytest.mark.parametrize(("metrics", "settings"), [("", {}), ("", {"revision": "v1"}), ("vllm:lmcache_mp_kv_events_buffered 0\n", {})])
+def test_longer_hits_are_a_fault_without_a_known_store(today: Testbed, metrics: str, settings: dict[str, Any]) -> None:
+    """With a named revision, routers only guess that vLLM may have a store. LMCache's server has KV events."""
+    site = Site(today, vllm(metrics), settings)
     site.serve(LONGER)
     assert "unindexed_store = true" in site.findings()["prediction"]["change"]
     assert site.drift() > DRIFT_MAX

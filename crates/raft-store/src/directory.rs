@@ -184,7 +184,13 @@ impl DataDir {
         reject_files(dir, "log", is_mistaken_by_sled)?;
         for part in PARTS {
             std::fs::create_dir_all(dir.join(part)).map_err(|error| failed(dir, "create its subdirectories", error))?;
-            close_to_others(&dir.join(part)).map_err(|error| failed(dir, "make its subdirectories private", error))?;
+            close_to_others(&dir.join(part)).map_err(|error| {
+                failed(
+                    dir,
+                    "close `log` and `snapshots` to other users, as `chmod o-rwx` does",
+                    error,
+                )
+            })?;
         }
         Ok(Self {
             dir: dir.to_owned(),

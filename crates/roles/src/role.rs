@@ -48,6 +48,18 @@ pub struct RoleArgs {
     end_with_stdin: bool,
 }
 
+impl RoleArgs {
+    /// The configuration file to check or to run.
+    fn file(&self) -> Option<&Path> {
+        self.check_config
+            .iter()
+            .flatten()
+            .chain(&self.config)
+            .next()
+            .map(PathBuf::as_path)
+    }
+}
+
 /// A role of this binary.
 pub trait Role: 'static {
     /// Name of the subcommand.
@@ -151,7 +163,7 @@ fn run_with<R: Role>(
         output::line(settings::commented::<R::Config>().trim_end());
         return Ok(());
     }
-    let path = args.check_config.iter().flatten().chain(&args.config).next();
+    let path = args.file();
     let mut config = match path {
         Some(path) => read_config::<R>(path)?,
         None => default.context("--config FILE is missing; --print-config prints a configuration to start from")?,
@@ -172,7 +184,7 @@ fn run_with<R: Role>(
         let _inside = runtime.enter();
         return check::<R>(
             config,
-            path.map_or(Path::new("the configuration"), |path| path),
+            path.unwrap_or(Path::new("the configuration")),
             args.json,
         );
     }

@@ -210,7 +210,7 @@ class App extends Component {
         <p class="hint scope">
           <b>Requests, latencies, savings and the queue are only those of this router${fleet.other_routers > 0 && `, 1 of ${count(fleet.other_routers + 1)}`}.</b>
           ${" "}Workers and caches are the whole fleet's. <code>cairn report</code> adds up all routers.
-          ${" "}This router ${sourceOf(fleet.configuration)}.
+          ${fleet.configuration && ` This router ${sourceOf(fleet.configuration)}.`}
         </p>
         ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
           <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />

@@ -1,5 +1,7 @@
 //! Finds words that are too long to encode. An encoder merges a word as a whole, with about 65 bytes of memory for each byte.
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Longest word in bytes. Chinese and minified text have no spaces, but their punctuation ends words.
 const WORD_BYTES_MAX: usize = 64 << 10;
 
@@ -31,7 +33,10 @@ pub(crate) fn has_huge_word(text: &str) -> bool {
 /// `None` for symbols and combining marks, which may continue any word.
 fn class_of(character: char) -> Option<Class> {
     match character {
-        c if c.is_alphabetic() => Some(Class::Letter),
+        // Some pre-tokenizers keep slashes together with line breaks.
+        '/' => None,
+        c if c.is_ascii_alphabetic() => Some(Class::Letter),
+        c if !c.is_ascii() && c.general_category_group() == GeneralCategoryGroup::Letter => Some(Class::Letter),
         c if c.is_numeric() => Some(Class::Digit),
         c if c.is_whitespace() => Some(Class::Space),
         // ASCII, general punctuation, and that of Chinese and Japanese.
@@ -50,6 +55,10 @@ mod tests {
     fn only_unbroken_runs_are_huge() {
         let long = |piece: &str| has_huge_word(&format!("a b {}", piece.repeat(WORD_BYTES_MAX + 1)));
         for piece in ["acgt", "7", " \n", "-=", "e\u{301}", "\u{1f642}", "\u{4e2d}"] {
+            assert!(long(piece), "{piece}");
+        }
+        // These are alphabetic or mixed, but one word to a pre-tokenizer.
+        for piece in ["-\u{24b6}", "-\u{93e}", "\n/"] {
             assert!(long(piece), "{piece}");
         }
         for piece in [

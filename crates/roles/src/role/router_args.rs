@@ -35,11 +35,7 @@ pub struct RouterArgs {
 /// the router starts.
 pub fn run_router(args: RouterArgs, choose_allocator: fn(usize)) -> anyhow::Result<()> {
     // Standard input and pipes can be read only once.
-    let file = args
-        .role
-        .config
-        .as_deref()
-        .filter(|path| path.is_file() && args.role.check_config.is_none());
+    let file = args.role.file().filter(|path| path.is_file());
     let file = file.and_then(|path| path.to_str()).map(str::to_owned);
     run_with::<RouterRole>(args.role, args.training.then(Config::default), |config| {
         if config.source_file.is_empty() {

@@ -45,7 +45,7 @@ pub(crate) struct InferredStores(HashMap<StoreKey, InferredStore>);
 struct InferredStore {
     recency: Recency,
     last_written: Micros,
-    /// Whether a turn has hit on another worker than that of the turn before. Until then, each engine may have a store of its own.
+    /// Whether a turn has hit on a worker that never had its conversation. Until then, each engine may have a store of its own.
     is_shared: bool,
     /// One bit for each of the last tests that should have hit, the newest last.
     misses: u8,
@@ -70,6 +70,7 @@ pub(crate) struct StoreTest {
     /// The leading tokens that the worker has without the store, and those that the store should have.
     listed_tokens: u32,
     stored_tokens: u32,
+    /// Whether the worker has had no turn of the conversation.
     has_moved: bool,
     /// Whether no worker had the conversation.
     is_last_copy: bool,
@@ -85,13 +86,16 @@ impl StoreTest {
 impl InferredStores {
     /// A worker has computed a prompt.
     pub(crate) fn on_written(&mut self, now: Micros, prompt: &Prompt, facts: &WorkerFacts) {
-        let Some(key) = StoreKey::of(facts) else { return };
+        // Shorter prompts can't be tested, and would only displace others.
+        let Some(key) = StoreKey::of(facts).filter(|_| prompt.tokens >= TESTED_TOKENS_MIN) else {
+            return;
+        };
         if !self.0.contains_key(&key) {
             self.0.retain(|_, store| now.since(store.last_written) < UNUSED_MAX);
         }
         let store = self.0.entry(key).or_default();
         store.last_written = now;
-        store.recency.on_written(now, prompt, Room::OF_STORE);
+        store.recency.on_written(now, prompt);
     }
 
     /// The leading tokens of a request that each confirmed store should have. The request continues `previous`.
@@ -115,14 +119,15 @@ impl InferredStores {
         most_listed: u32,
     ) -> Option<StoreTest> {
         let key = StoreKey::of(facts)?;
-        let forecast = self.0.get(&key)?.recency.forecast(previous, Room::OF_STORE)?;
+        let recency = &self.0.get(&key)?.recency;
+        let forecast = recency.forecast(previous, Room::OF_STORE)?;
         let written_tokens = matching(forecast.sent_tokens, previous, block_tokens);
         is_telling(listed_tokens, written_tokens).then(|| StoreTest {
             key,
             forecast,
             listed_tokens,
             stored_tokens: matching(forecast.kept_tokens, previous, block_tokens),
-            has_moved: previous.worker != facts.worker && previous.copied_to != Some(facts.worker),
+            has_moved: recency.is_new_to(facts.worker, previous),
             is_last_copy: forecast.is_lost(most_listed),
         })
     }

@@ -4,6 +4,7 @@
 //! Engines evict the least recently used blocks. So a prompt is cached while the conversations that have used the worker since then
 //! leave room for it. Their size is the prompt's *reuse distance*.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
 use cairn_index::WorkerId;
@@ -12,8 +13,11 @@ use super::conversations::{ConversationId, Prompt};
 use super::learned_capacity::LearnedCapacity;
 use crate::{Micros, WorkerFacts};
 
-/// Maximum number of conversations of a worker. A lookup adds up all later ones.
+/// Maximum number of conversations of a worker, and of a store.
 const CONVERSATIONS_MAX: usize = 4_096;
+const STORED_CONVERSATIONS_MAX: usize = 100_000;
+/// A lookup adds up the later conversations by periods of this length.
+const PERIOD_US: u64 = 1_000_000;
 /// Conversations are remembered up to this multiple of the capacity, so that their hits can correct a capacity that is too small.
 const REMEMBERED_CAPACITIES: u64 = 2;
 /// A running request counts as used until its end, because it may wait in the engine before it evicts anything. This limit applies
@@ -26,6 +30,8 @@ pub(crate) struct Recency {
     entries: HashMap<ConversationId, CachedPrompt>,
     /// The unshared tokens of each conversation, by its last use.
     order: BTreeMap<(Micros, ConversationId), u32>,
+    /// The sums of those tokens for each period, and for all. No sum is 0.
+    periods: BTreeMap<u64, u64>,
     tokens: u64,
     learned: LearnedCapacity,
 }
@@ -65,6 +71,8 @@ struct CachedPrompt {
     tokens: u32,
     /// The tokens that remain if the running request fails; `None` unless a request runs.
     earlier_tokens: Option<u32>,
+    /// For a store: the [bits](bit_of) of the workers that have had the conversation.
+    workers: u64,
 }
 
 /// The forecast for one conversation on one worker.
@@ -109,6 +117,7 @@ impl Recency {
             used: prompt.started.plus(RUNNING_MAX),
             tokens: prompt.tokens,
             earlier_tokens: Some(earlier.map_or(0, |entry| entry.earlier_tokens.unwrap_or(entry.tokens))),
+            workers: 0,
         };
         self.set(prompt, entry, facts.into());
     }
@@ -127,19 +136,28 @@ impl Recency {
             used: now,
             tokens: if is_computed { prompt.tokens } else { earlier_tokens },
             earlier_tokens: None,
+            workers: 0,
         };
         self.set(prompt, entry, facts.into());
     }
 
     /// A store has got a prompt. It keeps a later turn that has ended first.
-    pub(crate) fn on_written(&mut self, now: Micros, prompt: &Prompt, room: Room) {
+    pub(crate) fn on_written(&mut self, now: Micros, prompt: &Prompt) {
         let earlier = self.entries.get(&prompt.conversation);
+        let writers = bit_of(prompt.worker) | prompt.copied_to.map_or(0, bit_of);
         let entry = CachedPrompt {
             used: now,
             tokens: earlier.map_or(0, |entry| entry.tokens).max(prompt.tokens),
             earlier_tokens: None,
+            workers: earlier.map_or(0, |entry| entry.workers) | writers,
         };
-        self.set(prompt, entry, room);
+        self.set(prompt, entry, Room::OF_STORE);
+    }
+
+    /// Whether a worker has had no turn of a conversation that a store has got. It may say no although that is so.
+    pub(crate) fn is_new_to(&self, worker: WorkerId, prompt: &Prompt) -> bool {
+        let entry = self.entries.get(&prompt.conversation);
+        entry.is_some_and(|entry| entry.workers & bit_of(worker) == 0)
     }
 
     /// What is left of `prompt`; `None` if the worker isn't known to have had any of it.
@@ -147,8 +165,7 @@ impl Recency {
         let room = room.into();
         let (sent_tokens, distance) = match self.entries.get(&prompt.conversation) {
             Some(entry) => {
-                let later = self.order.range((entry.used, prompt.conversation)..).skip(1);
-                let distance = || later.map(|(_, tokens)| u64::from(*tokens)).sum();
+                let distance = || self.tokens_after(entry.used, prompt.conversation);
                 (
                     entry.tokens.min(prompt.tokens),
                     entry.earlier_tokens.is_none().then(distance),
@@ -197,25 +214,58 @@ impl Recency {
         }
     }
 
+    /// The unshared tokens of the conversations that were used after this one.
+    fn tokens_after(&self, used: Micros, id: ConversationId) -> u64 {
+        let period = used.0 / PERIOD_US;
+        let later = self.order.range((used, id)..).skip(1);
+        let in_period = later.take_while(|((at, _), _)| at.0 / PERIOD_US == period);
+        let in_later_periods = self.periods.range(period + 1..).map(|(_, tokens)| *tokens);
+        in_period
+            .map(|(_, tokens)| u64::from(*tokens))
+            .chain(in_later_periods)
+            .sum()
+    }
+
     fn set(&mut self, prompt: &Prompt, entry: CachedPrompt, room: Room) {
         let id = prompt.conversation;
-        if let Some(replaced) = self.entries.insert(id, entry) {
-            self.tokens -= u64::from(self.order.remove(&(replaced.used, id)).unwrap_or(0));
-        }
+        self.remove(id);
         let own_tokens = own_part(prompt, entry.tokens);
+        self.entries.insert(id, entry);
         self.order.insert((entry.used, id), own_tokens);
-        self.tokens += u64::from(own_tokens);
-        let tokens_max = self
-            .capacity(room)
-            .unwrap_or(u64::MAX)
-            .saturating_mul(REMEMBERED_CAPACITIES);
-        while (self.tokens > tokens_max || self.order.len() > CONVERSATIONS_MAX)
-            && let Some(((_, oldest), tokens)) = self.order.pop_first()
+        if own_tokens > 0 {
+            *self.periods.entry(entry.used.0 / PERIOD_US).or_default() += u64::from(own_tokens);
+            self.tokens += u64::from(own_tokens);
+        }
+
+        // After an outage, a store seems to have no room. Only remembered conversations can correct that.
+        let (capacity, conversations_max) = match room.worker {
+            Some(_) => (self.capacity(room), CONVERSATIONS_MAX),
+            None => (None, STORED_CONVERSATIONS_MAX),
+        };
+        let tokens_max = capacity.unwrap_or(u64::MAX).saturating_mul(REMEMBERED_CAPACITIES);
+        while (self.tokens > tokens_max || self.order.len() > conversations_max)
+            && let Some((&(_, oldest), _)) = self.order.first_key_value()
         {
-            self.entries.remove(&oldest);
-            self.tokens -= u64::from(tokens);
+            self.remove(oldest);
         }
     }
+
+    fn remove(&mut self, id: ConversationId) {
+        let Some(entry) = self.entries.remove(&id) else { return };
+        let tokens = u64::from(self.order.remove(&(entry.used, id)).unwrap_or(0));
+        self.tokens -= tokens;
+        if let Entry::Occupied(mut period) = self.periods.entry(entry.used.0 / PERIOD_US) {
+            *period.get_mut() -= tokens;
+            if *period.get() == 0 {
+                period.remove();
+            }
+        }
+    }
+}
+
+/// Several workers share a bit.
+fn bit_of(worker: WorkerId) -> u64 {
+    1 << (worker.0 % u64::BITS)
 }
 
 /// The unshared ones among the leading `tokens` of a prompt.

@@ -106,7 +106,8 @@ impl Decision {
     /// The least TTFT, on the chosen workers or on any other.
     pub(crate) fn soonest_first_token(&self) -> Micros {
         let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
-        eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min)
+        let soonest = || eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min);
+        self.uninferred_first_token().unwrap_or_else(soonest)
     }
 
     /// The least TTFT without the credit for a store that reports nothing; `None` if no candidate has such a credit.
@@ -115,7 +116,8 @@ impl Decision {
         let chosen = self.prefill_worker();
         let may_compute = |c: &&Candidate| c.worker == chosen || c.ineligible_reason.is_none() || c.prefill_leg;
         let times = self.candidates().iter().filter(may_compute);
-        times.map(|c| c.inputs.without_inferred().terms().ttft()).min()
+        let prefilled = times.map(|c| c.inputs.without_inferred().terms().ttft()).min()?;
+        Some(prefilled.plus(Micros(self.terms.transfer_us)).max(self.terms.ttft()))
     }
 
     /// Whether an eligible worker has no request in flight.

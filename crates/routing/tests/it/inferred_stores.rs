@@ -97,8 +97,10 @@ fn credit_begins_with_a_hit_on_another_worker() {
     let second = site.begin();
     site.serve(&second, 0, hit(FIRST_TOKENS));
     assert!(!site.has_credit(), "each engine may have a store of its own");
-    site.move_one(0);
-    assert!(!site.has_credit());
+    let second = site.begin();
+    site.serve(&second, 1, hit(0));
+    site.serve(&keys(site.conversations, SECOND + 16), 0, hit(FIRST_TOKENS));
+    assert!(!site.has_credit(), "the first worker has hit its own copy");
     site.move_one(FIRST_TOKENS);
     assert!(site.has_credit());
 }
@@ -120,8 +122,24 @@ fn credit_ends_while_the_store_is_down_and_returns() {
     let mut site = confirmed("a");
     (0..4).for_each(|_| site.move_one(0));
     assert!(!site.has_credit());
-    (0..8).for_each(|_| site.move_one(FIRST_TOKENS));
+    // More conversations run at once than during the outage.
+    for _ in 0..10 {
+        let seconds = [(); 4].map(|()| site.begin());
+        for second in seconds {
+            site.serve(&second, 1, hit(FIRST_TOKENS));
+        }
+    }
     assert!(site.has_credit());
+}
+
+#[test]
+fn store_has_more_conversations_than_a_worker() {
+    let mut site = confirmed("a");
+    let second = site.begin();
+    for other in 0..5_000 {
+        site.serve(&keys(1_000 + other, 40), 0, hit(0));
+    }
+    assert!(site.credit(&second, 1) > 0);
 }
 
 #[test]

@@ -44,10 +44,8 @@ const OF_TRAFFIC: [Field<Row>; 6] = [
     (r#"target_requests_total{outcome="in_time"}"#, |row| &mut row.slo_met),
 ];
 
-/// A search for the first sample divides its period into this many steps.
-const SEARCH_STEPS: u64 = 1_000;
-/// Longest such step in seconds. Prometheus looks five minutes back from each step, so no sample is missed.
-const SEARCH_STEP_S_MAX: u64 = 240;
+/// A search for the first sample divides its period into this many steps. Prometheus holds a sample of each series for each step.
+const SEARCH_STEPS: u64 = 200;
 
 /// A server, and the period of its queries.
 pub(super) struct Prometheus<'a> {
@@ -88,19 +86,25 @@ impl Prometheus<'_> {
     /// The part of the period that follows the first sample of a request, in seconds.
     async fn known_seconds(&self) -> anyhow::Result<u64> {
         let mut seconds = self.seconds;
-        // The second search has finer steps.
-        for _ in 0..2 {
-            let step = (seconds / SEARCH_STEPS).clamp(1, SEARCH_STEP_S_MAX);
-            let times = "timestamp(count(cairn_router_served_requests_total))";
+        let mut age = None;
+        // Each search has finer steps than the last. A search finds nothing if all samples follow its last step.
+        for _ in 0..3 {
+            let step = (seconds / SEARCH_STEPS).max(1);
+            let times = format!("timestamp(count(last_over_time(cairn_router_served_requests_total[{step}s])))");
             let query = format!("time() - min_over_time({times}[{seconds}s:{step}s])");
-            let age = self.query([], &query).await?.first().map_or(0.0, |(_, age)| *age);
-            let known = (age.ceil() as u64).saturating_add(step);
+            age = self
+                .query([], &query)
+                .await?
+                .first()
+                .map(|(_, age)| age.ceil() as u64)
+                .or(age);
+            let known = age.unwrap_or(0).saturating_add(step);
             if known >= seconds {
                 break;
             }
             seconds = known;
         }
-        Ok(seconds)
+        Ok(if age.is_some() { seconds } else { self.seconds })
     }
 
     /// The saved tokens by pool and tier.

@@ -1,5 +1,6 @@
 //! Finds the workers that load blocks from a store that the index doesn't list, such as Mooncake Store.
 
+use cairn_facts::CpuReaders;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::worker::Worker;
@@ -25,9 +26,18 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], direc
 
 /// The store that the engine shows, unless that is its agent's directory.
 fn shown_store(worker: &Worker, directories: &Directories) -> Option<u64> {
+    let settings = worker.engine.settings();
+    // KV events announce what LMCache's server has.
+    if settings
+        .as_ref()
+        .is_some_and(|settings| settings.cache.cpu_readers == CpuReaders::Host)
+    {
+        return None;
+    }
+
     // An agent of 0.10.0 registers nothing about the caches, so the router's own reading counts too.
     worker.spec.description.caching.store.or_else(|| {
-        let cache = &worker.engine.settings()?.cache;
+        let cache = &settings.as_ref()?.cache;
         if cache.has_directory == Some(true) && directories.of_worker(worker.id).next().is_some() {
             return None;
         }
