@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from headline import AGENTS, COPY_DELAYS_MS, MANUAL, ROOT, overlaid, table_of
 
-HEAD = "| engines | CPU tier | TPOT SLO | store | indexed | inferred | hidden | error of inferred hits |\n|---|---|---|---|---|---|---|---|\n"
+HEAD = "| engines | CPU tier | TPOT SLO | store | indexed | inferred | hidden | error of inferred hits |\n" + "|---" * 8 + "|\n"
 PROFILE = "llama-70b-fp8-4xh100"
 CPU_TOKENS = 4_000_000
 # Such a store never evicts.
@@ -68,7 +68,7 @@ class Replays:
     def replay(self, options: str) -> Any:
         report = self.folder / f"{hashlib.sha256((self.build + options).encode()).hexdigest()[:16]}.json"
         if not report.exists():
-            command = [self.program, "replay", "--json", *options.split()]
+            command = [str(self.program), "replay", "--json", *options.split()]
             done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
             if done.returncode:
                 raise RuntimeError(f"`cairn replay {options}` failed:\n{done.stderr}")

@@ -15,7 +15,7 @@ import store_fleet
 from load import tokens
 from mooncake_recipes import GPU_TOKENS, TOKEN_BYTES, Store
 from processes import VLLM_DIR
-from store_fleet import BLOCK_TOKENS, SEEDS, Answer, Fleet, Unit, answer_of, body_of, new_prompt
+from store_fleet import BLOCK_TOKENS, SEEDS, Answer, Credit, Fleet, Unit, answer_of, body_of, new_prompt
 from test_recipes import FINDINGS_SECONDS, OF_SPEED
 from test_vllm_directory import reverse_weights
 from testbed import Testbed

@@ -182,11 +182,7 @@ fn run_with<R: Role>(
     let runtime = runtime.enable_all().build().context("cannot start the async runtime")?;
     if args.check_config.is_some() {
         let _inside = runtime.enter();
-        return check::<R>(
-            config,
-            path.unwrap_or(Path::new("the configuration")),
-            args.json,
-        );
+        return check::<R>(config, path.unwrap_or(Path::new("the configuration")), args.json);
     }
     let outcome = runtime.block_on(serve::<R>(config, &args));
     runtime.shutdown_timeout(Duration::from_millis(500));

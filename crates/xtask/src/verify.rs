@@ -69,7 +69,7 @@ const STAGES: &[&[&[Check]]] = &[
         &[("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal"))],
         &[("kube", &["install", "build"], Pytest("tests/kube --part kube"))],
         &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
-        &[("real", &["install", "install-vllm", "build"], Pytest("tests/real"))],
+        &[("real", &["install", "install-vllm", "build"], Pytest("tests/real tests/stores"))],
         &[("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile"))],
         &[("reference", &["install", "build"], Pytest("tests/reference"))],
         &[("console", &["install", "build"], Pytest("tests/console"))],

@@ -99,8 +99,8 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 4)]
     pub stages: Option<u32>,
-    /// Whether the engine loads blocks from a store that Cairn doesn't follow. Routers then expect longer hits than the index
-    /// shows, and salt each revision. SGLang's stores, Mooncake Store and 3FS need no setting, because the engines show them.
+    /// Whether the engine loads blocks from a store that Cairn doesn't follow. Routers then infer its content, and salt each
+    /// revision. SGLang's stores, Mooncake Store and 3FS need no setting, because the engines show them.
     #[serde(default)]
     pub unindexed_store: bool,
     /// A name for what the engine doesn't report, such as the commit of its weights. KV moves only between engines whose

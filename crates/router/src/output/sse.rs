@@ -5,6 +5,7 @@
 
 mod choice_ends;
 mod end;
+mod stage;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
 use crate::api::StreamFormat;
 use end::StreamEnd;
+pub(crate) use stage::Stage;
 
 /// Longest event that is held back, in bytes. Of a longer event, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
@@ -36,19 +38,6 @@ const WHOLE_EVENT_BYTES_MAX: usize = 16 << 20;
 
 /// Built once, because every event is searched.
 static USAGE: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(USAGE_KEY));
-
-/// How far the model's output has come.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) enum Stage {
-    /// There were only comments and announcements, which engines send while the request still waits.
-    #[default]
-    Waiting,
-    /// An event without content has opened the output. Engines send the event with the first token, or instead of the
-    /// token on a failure.
-    Opened,
-    /// There was output.
-    Output,
-}
 
 /// Time within which the first token follows the event that opens the output, unless a parser of the engine holds the
 /// token back.

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use super::conversations::{Prompt, marked_tokens};
-use super::recency::{Forecast, Recency, Room};
+use super::recency::{CacheSizes, Forecast, Recency};
 use crate::{Micros, WorkerFacts};
 
 /// A test needs this number of tokens that only the store can have. Fewer may be a block whose event is in transit.
@@ -102,7 +102,7 @@ impl InferredStores {
     pub(crate) fn credits(&self, previous: &Prompt, block_tokens: u32) -> Vec<(StoreKey, u32)> {
         let confirmed = self.0.iter().filter(|(_, store)| store.has_credit());
         let credits = confirmed.filter_map(|(key, store)| {
-            let forecast = store.recency.forecast(previous, Room::OF_STORE)?;
+            let forecast = store.recency.forecast(previous, CacheSizes::OF_STORE)?;
             Some((*key, matching(forecast.kept_tokens, previous, block_tokens)))
         });
         credits.collect()
@@ -120,7 +120,7 @@ impl InferredStores {
     ) -> Option<StoreTest> {
         let key = StoreKey::of(facts)?;
         let recency = &self.0.get(&key)?.recency;
-        let forecast = recency.forecast(previous, Room::OF_STORE)?;
+        let forecast = recency.forecast(previous, CacheSizes::OF_STORE)?;
         let written_tokens = matching(forecast.sent_tokens, previous, block_tokens);
         is_telling(listed_tokens, written_tokens).then(|| StoreTest {
             key,

@@ -38,14 +38,14 @@ pub(crate) struct Recency {
 
 /// What is known of the size of the caches.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct CacheSizes {
     /// `None` for a store.
     worker: Option<WorkerId>,
     gpu_tokens: Option<u64>,
     has_tier: bool,
 }
 
-impl Room {
+impl CacheSizes {
     /// Only hits show the size of a store.
     pub(crate) const OF_STORE: Self = Self {
         worker: None,
@@ -54,7 +54,7 @@ impl Room {
     };
 }
 
-impl From<&WorkerFacts> for Room {
+impl From<&WorkerFacts> for CacheSizes {
     fn from(facts: &WorkerFacts) -> Self {
         Self {
             worker: Some(facts.worker),
@@ -151,7 +151,7 @@ impl Recency {
             earlier_tokens: None,
             workers: earlier.map_or(0, |entry| entry.workers) | writers,
         };
-        self.set(prompt, entry, Room::OF_STORE);
+        self.set(prompt, entry, CacheSizes::OF_STORE);
     }
 
     /// Whether a worker has had no turn of a conversation that a store has got. It may say no although that is so.
@@ -161,8 +161,8 @@ impl Recency {
     }
 
     /// What is left of `prompt`; `None` if the worker isn't known to have had any of it.
-    pub(crate) fn forecast(&self, prompt: &Prompt, room: impl Into<Room>) -> Option<Forecast> {
-        let room = room.into();
+    pub(crate) fn forecast(&self, prompt: &Prompt, sizes: impl Into<CacheSizes>) -> Option<Forecast> {
+        let sizes = sizes.into();
         let (sent_tokens, distance) = match self.entries.get(&prompt.conversation) {
             Some(entry) => {
                 let distance = || self.tokens_after(entry.used, prompt.conversation);
@@ -172,7 +172,7 @@ impl Recency {
                 )
             }
             // The prompt is older than all entries.
-            None if Some(prompt.worker) == room.worker => (prompt.tokens, prompt.ended.map(|_| self.tokens)),
+            None if Some(prompt.worker) == sizes.worker => (prompt.tokens, prompt.ended.map(|_| self.tokens)),
             None => return None,
         };
         let own_tokens = own_part(prompt, sent_tokens);
@@ -183,12 +183,12 @@ impl Recency {
             });
             sent_tokens - excess.min(own_tokens.into()) as u32
         };
-        let capacity = self.capacity(room);
-        let gpu_tokens = left_in(room.gpu_tokens.or(capacity));
+        let capacity = self.capacity(sizes);
+        let gpu_tokens = left_in(sizes.gpu_tokens.or(capacity));
         Some(Forecast {
             sent_tokens,
             gpu_tokens,
-            is_certain: room.gpu_tokens.is_some() && gpu_tokens == sent_tokens,
+            is_certain: sizes.gpu_tokens.is_some() && gpu_tokens == sent_tokens,
             kept_tokens: left_in(capacity),
             own_tokens,
             distance,
@@ -207,9 +207,9 @@ impl Recency {
     }
 
     /// The tokens that all tiers of the worker keep; `None` if no limit is known.
-    fn capacity(&self, room: Room) -> Option<u64> {
-        match room.gpu_tokens {
-            Some(gpu) if !room.has_tier => Some(gpu),
+    fn capacity(&self, sizes: CacheSizes) -> Option<u64> {
+        match sizes.gpu_tokens {
+            Some(gpu) if !sizes.has_tier => Some(gpu),
             gpu => self.learned.tokens().map(|tokens| tokens.max(gpu.unwrap_or(0))),
         }
     }
@@ -226,7 +226,7 @@ impl Recency {
             .sum()
     }
 
-    fn set(&mut self, prompt: &Prompt, entry: CachedPrompt, room: Room) {
+    fn set(&mut self, prompt: &Prompt, entry: CachedPrompt, sizes: CacheSizes) {
         let id = prompt.conversation;
         self.remove(id);
         let own_tokens = own_part(prompt, entry.tokens);
@@ -238,8 +238,8 @@ impl Recency {
         }
 
         // After an outage, a store seems to have no room. Only remembered conversations can correct that.
-        let (capacity, conversations_max) = match room.worker {
-            Some(_) => (self.capacity(room), CONVERSATIONS_MAX),
+        let (capacity, conversations_max) = match sizes.worker {
+            Some(_) => (self.capacity(sizes), CONVERSATIONS_MAX),
             None => (None, STORED_CONVERSATIONS_MAX),
         };
         let tokens_max = capacity.unwrap_or(u64::MAX).saturating_mul(REMEMBERED_CAPACITIES);

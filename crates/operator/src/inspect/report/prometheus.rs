@@ -104,7 +104,9 @@ impl Prometheus<'_> {
             }
             seconds = known;
         }
-        Ok(if age.is_some() { seconds } else { self.seconds })
+        Ok(age
+            .filter(|_| seconds < self.seconds)
+            .map_or(self.seconds, |age| age + 1))
     }
 
     /// The saved tokens by pool and tier.

@@ -1,7 +1,7 @@
 //! Checks whether a stream has ended as its API demands, apart from the faults that its events name.
 
-use super::Stage;
 use super::choice_ends::ChoiceEnds;
+use super::stage::Stage;
 use crate::api::StreamFormat;
 use crate::output::event::{Event, FIRST_TYPES, Kind, LAST_TYPES};
 use crate::output::usage::Usage;
