@@ -80,7 +80,7 @@ def test_router_memory_follows_the_formula(start, tmp_path, cores, models, token
         # I/O threads encode the short messages, and other threads the long ones.
         for count in (200, 10_000, 200, 10_000, 200):
             # As in base64, nearly each word is new to the encoder's tables.
-            chosen = [word + rng.choice(words) for word in rng.choices(words, k=count)] if has_new_words else rng.choices(words, k=count)
+            chosen = [word + rng.choice(words) for word in rng.choices(words, k=count // 2)] if has_new_words else rng.choices(words, k=count)
             messages.append({"role": "user", "content": " ".join(chosen)})
             assert client.post(f"{url}/v1/chat/completions", {"model": names[number % models], "messages": messages}).status == 200
             messages.append({"role": "assistant", "content": "hello"})

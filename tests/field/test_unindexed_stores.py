@@ -108,7 +108,8 @@ def test_only_a_report_shows_an_eviction_from_a_store(today: Testbed, has_store:
         return causes(wait_until("the request has ended", lambda: client.get(last).json()["decisions"][0]["computed"]))
 
     def wait_for_explanation() -> None:
-        wait_until("the prompt is in no known cache", lambda: causes(site.router.explain(body)["computed"]) == {unreported})
+        wait_until("the router expects no more events", lambda: site.router.explain(body)["candidates"][0]["speculative_tokens"] == 0)
+        assert causes(site.router.explain(body)["computed"]) == {unreported}
 
     assert causes_of_request(len(DOCUMENT)) == set()
     wait_for_explanation()

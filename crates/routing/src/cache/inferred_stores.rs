@@ -70,6 +70,8 @@ pub(crate) struct StoreTest {
     /// The leading tokens that the worker has without the store, and those that the store should have.
     listed_tokens: u32,
     stored_tokens: u32,
+    /// The written tokens that the request certainly has too. A hit of that many lacks nothing.
+    sure_tokens: u32,
     /// Whether the worker has had no turn of the conversation.
     has_moved: bool,
     /// Whether no worker had the conversation.
@@ -121,20 +123,27 @@ impl InferredStores {
         let key = StoreKey::of(facts)?;
         let recency = &self.0.get(&key)?.recency;
         let forecast = recency.forecast(previous, CacheSizes::OF_STORE)?;
-        let written_tokens = matching(forecast.sent_tokens, previous, block_tokens);
-        is_telling(listed_tokens, written_tokens).then(|| StoreTest {
+        // The request may differ from the earlier turn after its mark.
+        let sure_tokens = forecast.sent_tokens.min(marked_tokens(previous.tokens, block_tokens));
+        is_telling(listed_tokens, sure_tokens).then(|| StoreTest {
             key,
             forecast,
             listed_tokens,
+            sure_tokens,
             stored_tokens: matching(forecast.kept_tokens, previous, block_tokens),
             has_moved: recency.is_new_to(facts.worker, previous),
-            is_last_copy: forecast.is_lost(most_listed),
+            is_last_copy: forecast.is_lost(most_listed) && is_telling(most_listed, sure_tokens),
         })
     }
 
     /// Learns from the `cached_tokens` that the engine has reported.
     pub(crate) fn observe(&mut self, test: StoreTest, cached_tokens: u32) {
         let Some(store) = self.0.get_mut(&test.key) else { return };
+        let cached_tokens = if cached_tokens >= test.sure_tokens {
+            test.forecast.sent_tokens
+        } else {
+            cached_tokens
+        };
         // A hit in the worker's own caches says nothing about the store's size.
         if test.forecast.is_lost(test.listed_tokens) {
             store.recency.observe(test.forecast, cached_tokens);

@@ -1,6 +1,5 @@
 //! Finds the workers that load blocks from a store that the index doesn't list, such as Mooncake Store.
 
-use cairn_facts::CpuReaders;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::worker::Worker;
@@ -24,13 +23,12 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], direc
     }
 }
 
-/// The store that the engine shows, unless that is its agent's directory.
+/// The store that the engine shows, unless that has KV events or is its agent's directory.
 fn shown_store(worker: &Worker, directories: &Directories) -> Option<u64> {
     let settings = worker.engine.settings();
-    // KV events announce what LMCache's server has.
     if settings
         .as_ref()
-        .is_some_and(|settings| settings.cache.cpu_readers == CpuReaders::Host)
+        .is_some_and(|settings| settings.cache.connectors.has_events)
     {
         return None;
     }
