@@ -47,8 +47,8 @@ def write_tokenizer(directory: Path, letters: str) -> list[str]:
     return [stem[1:] for stem in stems[1:]]
 
 
-@pytest.mark.parametrize(("cores", "models", "tokenizers", "has_new_words"), [(2, 1, 1, False), (64, 4, 2, False), (2, 1, 1, True)])
-def test_router_memory_follows_the_formula(start, tmp_path, cores, models, tokenizers, has_new_words):
+@pytest.mark.parametrize(("cores", "models", "tokenizers"), [(2, 1, 1), (64, 4, 2)])
+def test_router_memory_follows_the_formula(start, tmp_path, cores, models, tokenizers):
     """Each model has its own copy of a tokenizer's files. The conversations don't fit into `prompt_cache_bytes`."""
     names = [f"m{at}" for at in range(models)]
     for at, name in enumerate(names):
@@ -79,9 +79,7 @@ def test_router_memory_follows_the_formula(start, tmp_path, cores, models, token
         rng, messages, peak = random.Random(number), [], 0
         # I/O threads encode the short messages, and other threads the long ones.
         for count in (200, 10_000, 200, 10_000, 200):
-            # As in base64, nearly each word is new to the encoder's tables.
-            chosen = [word + rng.choice(words) for word in rng.choices(words, k=count // 2)] if has_new_words else rng.choices(words, k=count)
-            messages.append({"role": "user", "content": " ".join(chosen)})
+            messages.append({"role": "user", "content": " ".join(rng.choices(words, k=count))})
             assert client.post(f"{url}/v1/chat/completions", {"model": names[number % models], "messages": messages}).status == 200
             messages.append({"role": "assistant", "content": "hello"})
             engines[number % models].seen.clear()
@@ -93,3 +91,28 @@ def test_router_memory_follows_the_formula(start, tmp_path, cores, models, token
     print(f"{cores} cores, {models} models, {tokenizers} tokenizers: {peak} MiB")
     assert router.metric("cairn_router_tokenize_degraded_total") == 0
     assert peak <= planned_mib(cores, tokenizers)
+
+
+def test_new_words_take_bounded_memory(start, tmp_path):
+    """As in base64, nearly each word is new to the encoder's tables."""
+    words, rng, engine = write_tokenizer(tmp_path / "m", LETTERS), random.Random(1), MockEngine("m")
+    settings = {
+        "listen": "127.0.0.1:0",
+        "tokenize_budget_ms": 30_000,
+        "prompt_cache_bytes": 0,
+        "engine": [{"url": engine.url}],
+        "pool": [{"name": "m", "tokenizer": str(tmp_path / "m")}],
+    }
+    router = start(MeasuredRole(cairn_binary(), "router", "router", settings, tmp_path))
+    url = router.ready["http"]
+    status = f"{url}/cairn/status"
+    wait_until("the router has the tokenizer", lambda: sum(pool["tokenizer_loaded"] for pool in client.get(status).json()["pools"]))
+
+    def send() -> int:
+        prompt = " ".join(map(str.__add__, rng.choices(words, k=5_000), rng.choices(words, k=5_000)))
+        assert client.post(f"{url}/v1/completions", {"model": "m", "prompt": prompt, "max_tokens": 1}).status == 200
+        engine.seen.clear()
+        return router.mib()
+
+    sizes = [send() for _ in range(400)]
+    assert max(sizes) - sizes[10] <= 48, sizes[::40]

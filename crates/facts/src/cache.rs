@@ -56,10 +56,16 @@ impl CacheFacts {
         let has_connector = self.offloading.is_some() || *connectors != Connectors::default();
         Caching {
             is_off: self.prefix_caching == Some(false) && !has_connector,
-            store: (connectors.store.as_ref()).map(|name| Caching::store_id(&format!("{name}@{readers}"))),
+            store: connectors.store.as_ref().map(|name| store_id(name, readers)),
             may_have_store: false,
             ignores_salt: connectors.ignores_salt,
         }
+    }
+
+    /// Whether a store of [`Self::caching`] is LMCache's server, which announces its blocks in KV events.
+    #[must_use]
+    pub fn has_events(store: u64, host: &str) -> bool {
+        store == store_id("lmcache", host)
     }
 
     /// Capacity of the cache in tokens; 0 if unknown.
@@ -73,4 +79,9 @@ impl CacheFacts {
     pub fn hides_states(&self) -> bool {
         self.has_states || self.has_windows
     }
+}
+
+/// `readers` is the host whose engines share the store; empty for all hosts.
+fn store_id(name: &str, readers: &str) -> u64 {
+    Caching::store_id(&format!("{name}@{readers}"))
 }

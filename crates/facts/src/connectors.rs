@@ -11,8 +11,6 @@ pub struct Connectors {
     pub(crate) ignores_salt: bool,
     /// Whether KV events announce the engine's writes to a store that all engines of the pool read.
     pub announces_writes: bool,
-    /// Whether KV events announce the blocks that the store gains and loses.
-    pub has_events: bool,
 }
 
 /// One of vLLM's connectors.
@@ -26,7 +24,6 @@ struct Known {
     is_of_host: bool,
     ignores_salt: bool,
     announces_writes: bool,
-    has_events: bool,
 }
 
 const KNOWN: [Known; 4] = [
@@ -37,7 +34,6 @@ const KNOWN: [Known; 4] = [
         is_of_host: false,
         ignores_salt: true,
         announces_writes: false,
-        has_events: false,
     },
     Known {
         class: "LMCacheMPConnector",
@@ -46,7 +42,6 @@ const KNOWN: [Known; 4] = [
         is_of_host: true,
         ignores_salt: false,
         announces_writes: false,
-        has_events: true,
     },
     Known {
         class: "MooncakeStoreConnector",
@@ -55,7 +50,6 @@ const KNOWN: [Known; 4] = [
         is_of_host: false,
         ignores_salt: false,
         announces_writes: true,
-        has_events: false,
     },
     Known {
         class: "HF3FSKVConnector",
@@ -64,7 +58,6 @@ const KNOWN: [Known; 4] = [
         is_of_host: false,
         ignores_salt: true,
         announces_writes: false,
-        has_events: false,
     },
 ];
 
@@ -91,7 +84,6 @@ impl Connectors {
             if let Some(store) = known.store.filter(|_| self.store.is_none() || self.is_of_host) {
                 self.store = Some(store.to_owned());
                 self.is_of_host = known.is_of_host;
-                self.has_events = known.has_events;
             }
         }
     }

@@ -212,7 +212,6 @@ fn connectors(info: &ServerInfo, metrics: &EngineMetrics) -> Connectors {
             // The names of stored pages may lack the salt.
             ignores_salt: is_before([0, 5, 20]),
             announces_writes: false,
-            has_events: false,
         };
     }
     if has_cache("lmcache", "enable_lmcache") && !is_before([1, 0, 1]) {
@@ -221,7 +220,6 @@ fn connectors(info: &ServerInfo, metrics: &EngineMetrics) -> Connectors {
             is_of_host: true,
             ignores_salt: metrics.connectors.ignores_salt,
             announces_writes: false,
-            has_events: false,
         };
     }
     // Earlier releases may run LMCache in their own process. FlexKV gets only the tokens.

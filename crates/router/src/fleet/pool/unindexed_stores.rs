@@ -1,5 +1,6 @@
 //! Finds the workers that load blocks from a store that the index doesn't list, such as Mooncake Store.
 
+use cairn_facts::CacheFacts;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::worker::Worker;
@@ -17,25 +18,17 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], direc
         } else if stores.iter().any(|store| store.is_read_on(&worker.spec.host)) {
             None
         } else {
-            shown_store(worker, directories)
+            shown_store(worker, directories).filter(|store| !CacheFacts::has_events(*store, &worker.spec.host))
         };
         worker.unindexed_store = store.map(|store| xxh3_64_with_seed(pool.as_bytes(), store));
     }
 }
 
-/// The store that the engine shows, unless that has KV events or is its agent's directory.
+/// The store that the engine shows, unless that is its agent's directory.
 fn shown_store(worker: &Worker, directories: &Directories) -> Option<u64> {
-    let settings = worker.engine.settings();
-    if settings
-        .as_ref()
-        .is_some_and(|settings| settings.cache.connectors.has_events)
-    {
-        return None;
-    }
-
     // An agent of 0.10.0 registers nothing about the caches, so the router's own reading counts too.
     worker.spec.description.caching.store.or_else(|| {
-        let cache = &settings.as_ref()?.cache;
+        let cache = &worker.engine.settings()?.cache;
         if cache.has_directory == Some(true) && directories.of_worker(worker.id).next().is_some() {
             return None;
         }
