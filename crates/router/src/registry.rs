@@ -281,7 +281,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<
         reserves_output: worker.dialect().ranks.reserve_output,
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
-        has_tier: has_tier || worker.unindexed_store.is_some(),
+        has_tier,
         unindexed_store: worker.unindexed_store,
         max_in_flight: 0,
         engine_block_tokens: spec.engine_block_size,

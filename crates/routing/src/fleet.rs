@@ -24,6 +24,7 @@ use smallvec::SmallVec;
 use crate::average::DecayingSum;
 use crate::cache::contradictions::Contradictions;
 use crate::cache::conversations::Prompt;
+use crate::cache::inferred_stores::StoreKey;
 use crate::cache::prediction_error::PredictionError;
 use crate::cache::recency::{Forecast, Recency};
 use crate::cache::reported_misses::ReportedMisses;
@@ -194,6 +195,8 @@ struct Pool {
 /// The workers of all pools.
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
+    /// The stores that report nothing, but count as tiers.
+    pub(crate) tier_stores: Vec<StoreKey>,
     slots: Vec<Option<WorkerState>>,
     by_id: ByWorker<Slot>,
     pools: BTreeMap<String, Pool>,

@@ -16,6 +16,8 @@ const MISSES_TO_SUSPEND: u32 = 4;
 const MISSES_TO_RESUME: u32 = 2;
 /// The credit also ends while the store lacks this number of the last 32 conversations that no worker had. It returns at half of that.
 const LOSSES_TO_SUSPEND: u32 = 8;
+/// A store counts as a tier once it has had this number of conversations that no worker had.
+const RESCUES_OF_TIER: u32 = 4;
 /// A store that no worker has written to for this time is forgotten, like its conversations.
 const UNUSED_MAX: Micros = Micros::from_ms(3_600_000);
 
@@ -54,6 +56,8 @@ struct InferredStore {
     losses: u32,
     /// A turn that moves leaves a copy, which evicts other conversations. That does harm unless the store keeps those.
     is_too_small: bool,
+    /// The conversations that only the store had, since it was last too small.
+    rescues: u32,
 }
 
 impl InferredStore {
@@ -110,6 +114,12 @@ impl InferredStores {
         credits.collect()
     }
 
+    /// The stores that have shown that they keep what workers evict.
+    pub(crate) fn tiers(&self) -> impl Iterator<Item = StoreKey> {
+        let tiers = self.0.iter().filter(|(_, store)| store.rescues >= RESCUES_OF_TIER);
+        tiers.map(|(key, _)| *key)
+    }
+
     /// The test that a request is for its worker's store. The worker has `listed_tokens` of the request without the store, and the best
     /// worker has `most_listed`.
     pub(crate) fn test(
@@ -149,9 +159,15 @@ impl InferredStores {
             store.recency.observe(test.forecast, cached_tokens);
         }
         if test.is_last_copy {
-            store.losses = store.losses << 1 | u32::from(test.forecast.is_lost(cached_tokens));
+            let is_lost = test.forecast.is_lost(cached_tokens);
+            store.losses = store.losses << 1 | u32::from(is_lost);
             let losses = store.losses.count_ones();
             store.is_too_small = losses >= LOSSES_TO_SUSPEND || (store.is_too_small && losses > LOSSES_TO_SUSPEND / 2);
+            store.rescues = if store.is_too_small {
+                0
+            } else {
+                store.rescues.saturating_add((!is_lost).into())
+            };
         }
         if !is_telling(test.listed_tokens, test.stored_tokens) {
             return;

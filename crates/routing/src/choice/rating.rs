@@ -394,7 +394,9 @@ impl<'a> Rater<'a> {
             let arriving = worker.state.recent_prefills.rate(self.input.now) * speeds.prefill_us(work) as f64;
             percent += cost::arrivals_penalty_percent(arriving);
         }
-        percent += self.gate.map_or(0, |gate| gate.eviction_percent(&worker.state.facts));
+        percent += self.gate.map_or(0, |gate| {
+            gate.eviction_percent(&worker.state.facts, self.input.fleet.has_tier(&worker.state.facts))
+        });
         if self.avoids_lent && worker.state.kept.is_none() {
             percent = percent.saturating_add(cost::lent_penalty_percent(percent));
         }

@@ -3,16 +3,22 @@
 use cairn_index::{Role, WorkerId};
 
 use super::Fleet;
+use crate::cache::inferred_stores::StoreKey;
 use crate::ids::Slot;
 use crate::load::ledger::Backlog;
 use crate::working_set::controller::Supply;
 use crate::working_set::gate::{Gate, capacity_of};
-use crate::{DEFAULT_SPEEDS, Micros};
+use crate::{DEFAULT_SPEEDS, Micros, WorkerFacts};
 
 impl Fleet {
     /// The workers of a pool that take requests and can compute prompts.
     pub(crate) fn supply(&self, pool: &str) -> Supply {
         self.supply_of(pool, self.pool(pool))
+    }
+
+    /// Whether something keeps what a worker's GPU evicts.
+    pub(crate) fn has_tier(&self, facts: &WorkerFacts) -> bool {
+        facts.has_tier || StoreKey::of(facts).is_some_and(|store| self.tier_stores.contains(&store))
     }
 
     fn supply_of(&self, pool: &str, slots: &[Slot]) -> Supply {
@@ -38,7 +44,7 @@ impl Fleet {
                 f64::INFINITY
             };
             supply.is_capacity_known &= state.facts.capacity_tokens > 0;
-            supply.has_tier |= state.facts.has_tier;
+            supply.has_tier |= self.has_tier(&state.facts);
         }
         supply
     }

@@ -378,7 +378,7 @@ impl Routing {
         let is_same_worker = slot.is_none() || slot == self.fleet.slot(worker);
         let is_comparable = ticket.comparable && is_same_worker;
         if let Some((test, cached)) = ticket.store_test.zip(cached) {
-            self.caches.stores.observe(test, cached);
+            self.observe_store(test, cached);
         }
         let Some((cached, state)) = cached.zip(self.fleet.by_id_mut(worker)) else {
             return;

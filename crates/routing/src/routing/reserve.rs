@@ -305,6 +305,12 @@ impl Routing {
         (self.caches.stores).test(previous, request.block_tokens, facts, listed_tokens, most_listed)
     }
 
+    /// Learns from the hit that an engine has reported for a [`Ticket::store_test`].
+    pub(super) fn observe_store(&mut self, test: StoreTest, cached_tokens: u32) {
+        self.caches.stores.observe(test, cached_tokens);
+        self.fleet.tier_stores = self.caches.stores.tiers().collect();
+    }
+
     /// A queue scan that is still valid has to read the request's workers again.
     fn update_scans(&mut self, sending: Outgoing<'_>) {
         if !self.queues.has_valid_scan(sending.now) {

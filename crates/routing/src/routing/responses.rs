@@ -103,7 +103,7 @@ impl Routing {
             }
             ResponseEvent::HitRelayed(tokens) => {
                 if let Some(test) = ticket.store_test.take() {
-                    self.caches.stores.observe(test, tokens);
+                    self.observe_store(test, tokens);
                 }
             }
             ResponseEvent::Aborted => {

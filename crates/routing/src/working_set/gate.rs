@@ -252,13 +252,13 @@ impl Gate {
 
     /// The eviction cost of new tokens on a worker, in percent of the prefill time. The cost keeps conversations in
     /// place, and sends new conversations to free caches. Only nearly full caches have a notable cost.
-    pub(crate) fn eviction_percent(&self, facts: &WorkerFacts) -> u32 {
+    pub(crate) fn eviction_percent(&self, facts: &WorkerFacts, has_tier: bool) -> u32 {
         // A job that has no worker changes no choice.
         let has_lent = self.kept_tokens < Some(self.capacity_tokens);
         let of_confined = self.retention.factor().filter(|_| self.is_confined() && has_lent);
         // A tier keeps what the GPU evicts. Until the tiers overflow, the cost would only drive prompts from prefill to decode workers.
         self.plan
-            .filter(|plan| plan.is_limited || !facts.has_tier)
+            .filter(|plan| plan.is_limited || !has_tier)
             .map(|plan| plan.retention)
             .or(of_confined)
             .map_or(0, |retention| {
@@ -337,7 +337,7 @@ mod tests {
         gate.on_start(&turn, &prompt, replaced, true);
         let costs = [1, 2].map(|kept| {
             gate.kept_tokens = Some(kept * UNKNOWN_CAPACITY);
-            gate.eviction_percent(&WorkerFacts::new(WorkerId(0), "pool")) > 0
+            gate.eviction_percent(&WorkerFacts::new(WorkerId(0), "pool"), false) > 0
         });
         assert_eq!(costs, [true, false]);
     }
@@ -377,7 +377,7 @@ mod tests {
                     has_tier,
                     ..WorkerFacts::new(WorkerId(0), "pool")
                 };
-                gate.eviction_percent(&facts) > 0
+                gate.eviction_percent(&facts, facts.has_tier) > 0
             });
             assert_eq!(costs, [true, costs_with_tier]);
         }
