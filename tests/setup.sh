@@ -52,10 +52,10 @@ fi
 has llama-server || from_conda llama.cpp '9222=cpu*' llama-server || echo "llama-server isn't installed, so its test will be skipped" >&2
 if has npm; then
     npm install --loglevel error --prefer-offline --no-audit --no-fund --ignore-scripts --prefix "$cache/node" \
-        oxlint@1.97.0 typescript@5.9.3 @grafana/schema@13.2.3
+        oxlint@1.101.0 typescript@7.1.2 @grafana/schema@13.2.3
 fi
 if [ ! -x python/bin/uv ]; then
     python3 -m venv python
-    python/bin/pip -q install uv==0.13.8
+    python/bin/pip -q install uv==0.14.1
 fi
 python/bin/uv pip install -q --python python/bin/python -r "$here/requirements.txt"

@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 90
     env:
       CARGO_PROFILE_RELEASE_STRIP: symbols
-      RUSTUP_TOOLCHAIN: "1.95.0"
+      RUSTUP_TOOLCHAIN: "1.100.1"
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal

@@ -78,7 +78,11 @@ pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
         crate::version::print()?;
         rows.iter().for_each(print);
         dispatch.iter().chain(&with_targets).for_each(print_dispatch);
-        costs.chunks_exact(2).for_each(|pair| print_costs(&pair[0], &pair[1]));
+        costs
+            .as_chunks()
+            .0
+            .iter()
+            .for_each(|[first, second]| print_costs(first, second));
     }
     interrupt.check()
 }

@@ -90,8 +90,7 @@ pub struct LiveBenchArgs {
         long,
         value_name = "X",
         default_value_t = 10.0,
-        default_value_if("paced", ArgPredicate::IsPresent, "1"),
-        default_value_if("slo_tpot", ArgPredicate::IsPresent, "1")
+        default_value_ifs([("paced", ArgPredicate::IsPresent, "1"), ("slo_tpot", ArgPredicate::IsPresent, "1")])
     )]
     speed: f64,
     /// Unit of the times of traces, as for `cairn replay`: d, s, ms, us or ns.

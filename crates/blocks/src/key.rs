@@ -37,8 +37,8 @@ pub fn next_key(parent: BlockKey, tokens: &[Token], extra: &[&str]) -> BlockKey 
     {
         // Writes two tokens at once, because the hash function reads words of eight bytes.
         let mut bytes = [0u8; COMMON_TOKENS * 4];
-        for (word, pair) in bytes.chunks_exact_mut(8).zip(tokens.chunks_exact(2)) {
-            word.copy_from_slice(&(u64::from(pair[0]) | u64::from(pair[1]) << 32).to_le_bytes());
+        for (word, [first, second]) in bytes.as_chunks_mut().0.iter_mut().zip(tokens.as_chunks().0) {
+            *word = (u64::from(*first) | u64::from(*second) << 32).to_le_bytes();
         }
         return BlockKey(xxh3_64_with_seed(&bytes, parent.0));
     }
@@ -50,8 +50,8 @@ pub fn next_key(parent: BlockKey, tokens: &[Token], extra: &[&str]) -> BlockKey 
 fn uncommon_key(parent: BlockKey, tokens: &[Token], extra: &[&str]) -> BlockKey {
     if extra.is_empty() && tokens.len() <= STACK_TOKENS {
         let mut bytes = [0u8; STACK_TOKENS * 4];
-        for (slot, token) in bytes.chunks_exact_mut(4).zip(tokens) {
-            slot.copy_from_slice(&token.to_le_bytes());
+        for (slot, token) in bytes.as_chunks_mut().0.iter_mut().zip(tokens) {
+            *slot = token.to_le_bytes();
         }
         return BlockKey(xxh3_64_with_seed(&bytes[..tokens.len() * 4], parent.0));
     }

@@ -94,7 +94,7 @@ impl Faults {
     /// Decrements a fault counter and returns whether the fault applies. Negative counters always apply.
     pub(crate) fn consume(counter: &AtomicI64) -> bool {
         let take = |left: i64| (left > 0).then(|| left - 1);
-        match counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
+        match counter.try_update(Ordering::Relaxed, Ordering::Relaxed, take) {
             Ok(_) => true,
             Err(left) => left < 0,
         }

@@ -104,7 +104,7 @@ pub struct Place {
 #[derive(Clone, Debug, Default)]
 pub struct HitRule {
     groups: Vec<Group>,
-    classes: SmallVec<[Class; 4]>,
+    classes: SmallVec<Class, 4>,
     /// The engine drops the last block of a hit, and needs one more block in each window.
     pub(crate) drops_last: bool,
     /// The groups whose blocks a hit doesn't need, one bit each. A hit still ends at a block boundary of these groups.

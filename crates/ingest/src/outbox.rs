@@ -51,7 +51,7 @@ pub(crate) trait ReportedBlocks {
 struct Sent {
     batch: Batch,
     /// For each op, the block that a store ends with.
-    tails: SmallVec<[Option<Slot>; 4]>,
+    tails: SmallVec<Option<Slot>, 4>,
 }
 
 /// The batches of one incarnation.
@@ -66,7 +66,7 @@ pub(crate) struct Outbox {
     last_seq: Seq,
     /// What the index must hold after each of the latest batches that left no change unreported. A busy source is always
     /// some batches ahead of an audit.
-    auditable: VecDeque<(Seq, SmallVec<[HolderDigest; 2]>)>,
+    auditable: VecDeque<(Seq, SmallVec<HolderDigest, 2>)>,
     /// The sync state that the agent last reported.
     sync_state: Option<SyncState>,
     /// When all blocks were last reported again after an audit.
@@ -232,7 +232,7 @@ impl Outbox {
                 self.auditable.pop_front();
             }
             self.auditable
-                .push_back((self.last_seq, SmallVec::from_slice(mirror.known())));
+                .push_back((self.last_seq, SmallVec::from(mirror.known())));
         }
         let batch = Batch {
             source: registration.source,

@@ -4,9 +4,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::WantsClientCert;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
+
+/// The algorithms of all TLS connections and certificates.
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum algorithms, but builds much sooner than aws-lc"
+)]
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// The certificates in a PEM file. The error continues a sentence that begins with the file's name.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
@@ -40,7 +51,7 @@ pub fn authorities_or_none(path: &Path, pem: &[u8], may_lack: bool) -> Result<Ro
 
 /// The settings of a client that trusts only these authorities.
 pub fn trusting(roots: impl Into<Arc<RootCertStore>>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    ClientConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()
         .expect("ring has cipher suites for the default versions of TLS")
         .with_root_certificates(roots)
@@ -51,7 +62,7 @@ pub fn self_signed(name: &str) -> Result<Arc<ServerConfig>, rustls::Error> {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]);
     let made = made.map_err(|error| rustls::Error::General(error.to_string()))?;
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let mut config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let mut config = ServerConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![made.cert.into()], key.into())?;

@@ -28,7 +28,7 @@ use cairn_router::record::{BLOCK_SIZES, Page, Poll, Then};
 use clap::Args;
 use futures::future::{join_all, try_join_all};
 use http::Method;
-use rand::TryRngCore;
+use rand::TryRng;
 use serde_json::json;
 
 use self::recording::Recording;
@@ -95,7 +95,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     );
     protect_foreign_file(&fleet_file(args))?;
     let mut key = [0; 16];
-    rand::rngs::OsRng
+    rand::rngs::SysRng
         .try_fill_bytes(&mut key)
         .context("cannot get a random key")?;
     let poller = Poller {

@@ -13,3 +13,19 @@ pub use convert::{BatchAnswer, RegisterAnswer, WireError, check_push, check_reus
 #[rustfmt::skip]
 pub mod v1;
 pub use author::{author_of, with_author};
+
+/// Builds a protobuf message whose type is `non_exhaustive`, as Envoy's are. The other fields have their defaults.
+#[macro_export]
+macro_rules! message {
+    ($($name:ident)::+ { $($field:ident $(: $value:expr)?),+ $(,)? }) => {{
+        let mut message = <$($name)::+>::default();
+        $(message.$field = $crate::message!(@value $field $($value)?);)+
+        message
+    }};
+    (@value $field:ident) => {
+        $field
+    };
+    (@value $field:ident $value:expr) => {
+        $value
+    };
+}

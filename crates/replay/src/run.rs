@@ -380,7 +380,7 @@ impl<'a> Simulation<'a> {
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
-            let store = Some(options.shared_view).filter(|_| options.shared_tokens > 0);
+            let store = (options.shared_tokens > 0).then_some(options.shared_view);
             facts.has_tier = options.cpu_tokens > 0 || store == Some(StoreView::Indexed) || options.peer_fetch;
             facts.unindexed_store = (store == Some(StoreView::Inferred)).then_some(0);
         });

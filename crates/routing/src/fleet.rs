@@ -84,7 +84,7 @@ pub(crate) struct WorkerState {
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
     pub(crate) conversation_error: PredictionError,
     /// The classes and SLOs of the expected responses for which the worker reserves capacity.
-    expected: SmallVec<[(i32, Micros); 1]>,
+    expected: SmallVec<(i32, Micros), 1>,
     pub(crate) highest_class: expected::HighestClass,
     /// A number from 0 to 1 that says in which router's [`Fleet::share`] the worker is.
     pub(crate) seat: f64,

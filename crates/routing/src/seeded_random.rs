@@ -13,15 +13,12 @@ pub(crate) const fn hash_pair(seed: u64, item: u64) -> u64 {
 #[must_use]
 pub(crate) fn hash_bytes(seed: u64, data: &[u8]) -> u64 {
     let mut state = mix(seed ^ data.len() as u64);
-    let mut chunks = data.chunks_exact(8);
-    for chunk in &mut chunks {
-        let mut word = [0u8; 8];
-        word.copy_from_slice(chunk);
-        state = (state ^ u64::from_le_bytes(word)).wrapping_mul(0x9fb2_1c65_1e98_df25);
+    let (words, rest) = data.as_chunks();
+    for word in words {
+        state = (state ^ u64::from_le_bytes(*word)).wrapping_mul(0x9fb2_1c65_1e98_df25);
         state ^= state >> 29;
     }
     let mut word = [0u8; 8];
-    let rest = chunks.remainder();
     word[..rest.len()].copy_from_slice(rest);
     mix(state ^ u64::from_le_bytes(word))
 }

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Calls `check` with `cases` damaged copies of each sample. A panic is preceded by the number of the sample and the case.
 pub fn each_damaged(samples: &[&[u8]], cases: u64, mut check: impl FnMut(&[u8])) {

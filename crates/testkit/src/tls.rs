@@ -49,7 +49,11 @@ pub fn connect(stream: TcpStream, folder: &Path, with_certificate: bool) -> Stre
     let pem = |name: &str| CertificateDer::from_pem_file(folder.join(name)).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(pem("ca.pem")).unwrap();
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = ClientConfig::builder_with_provider(cairn_net::tls::provider().into());
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     let config = if with_certificate {
         let key = PrivateKeyDer::from_pem_file(folder.join("host.key")).unwrap();
         config.with_client_auth_cert(vec![pem("host.pem")], key).unwrap()

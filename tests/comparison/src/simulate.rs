@@ -1,6 +1,6 @@
 //! Simulates the caches of all workers, and writes the event log with the expected query results.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rustc_hash::FxHashMap;
 

@@ -4,7 +4,7 @@ use cairn_agent::testing::file_names::{ChunkFile, DirectoryKind, FileKind, Write
 use cairn_testkit::damage::each_damaged;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const MODELS: [&str; 4] = ["m", "Qwen_Qwen3-8B", "_models_a_r1.bin", "x-dtype_y_0_1"];
 

@@ -12,7 +12,7 @@ use cairn_testkit::engine::payload::{self, Value, ints, map, positional, text};
 use cairn_testkit::heap::memory_for;
 use cairn_testkit::{heap, instructions};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
 const FRAMES_MAX: usize = 8;

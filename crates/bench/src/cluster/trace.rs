@@ -11,7 +11,7 @@ use cairn_index::{BatchOutcome, HolderId, Incarnation, Op, Seq, SourceId, Tier};
 use cairn_ingest::{EngineEvent, EventBatch, Millis, Registration, Removed, ReplayEnd, Source, SourceConfig, Stored};
 use cairn_replay::trace;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::measure::SourceBatches;
 

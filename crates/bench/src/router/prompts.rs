@@ -1,7 +1,7 @@
 //! Request bodies of a given size, with a shared or new system message and a new user message.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 /// Number of shared system messages per body size.

@@ -17,7 +17,7 @@ pub(super) struct EitherName {
 impl EitherName {
     /// `None` if no certificate can be valid for the name, so that the usual verifier decides alone.
     pub(super) fn new(roots: &RootCertStore, further: &str) -> Option<Self> {
-        let provider = rustls::crypto::ring::default_provider().into();
+        let provider = cairn_net::tls::provider().into();
         let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots.clone()), provider);
         Some(Self {
             usual: usual.build().ok()?,

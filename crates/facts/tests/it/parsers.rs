@@ -6,7 +6,7 @@ use cairn_index::EngineType;
 use cairn_testkit::damage::{each_damaged, parts};
 use cairn_testkit::heap::{self, memory_for};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::{Pages, now};
 

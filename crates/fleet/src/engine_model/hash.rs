@@ -16,7 +16,7 @@ impl EngineHash {
     #[must_use]
     pub fn to_bytes(self) -> [u8; 32] {
         let mut out = [0u8; 32];
-        for (i, word) in out.chunks_exact_mut(8).take(3).enumerate() {
+        for (i, word) in out.as_chunks_mut::<8>().0.iter_mut().take(3).enumerate() {
             word.copy_from_slice(&xxh3_64_with_seed(&self.0.to_be_bytes(), i as u64 + 1).to_be_bytes());
         }
         out[24..].copy_from_slice(&self.0.to_be_bytes());

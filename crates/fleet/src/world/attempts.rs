@@ -220,8 +220,8 @@ impl World {
             cached_tokens: self.engines[call.prefill_engine].reported_hit(cached_tokens),
         };
         let ended = AttemptReport {
-            output_tokens: Some(call.generated + call.siblings.generated)
-                .filter(|_| !self.engines[call.decode_engine].omits_usage),
+            output_tokens: (!self.engines[call.decode_engine].omits_usage)
+                .then_some(call.generated + call.siblings.generated),
             shown: call.shown(),
             ..done.into()
         };

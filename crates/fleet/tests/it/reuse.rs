@@ -15,7 +15,7 @@ use cairn_ingest::{
 use cairn_testkit::rig::{self, POOL, SEED};
 use cairn_testkit::sources;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const BLOCK: u32 = 16;
 const NOW: Millis = Millis(1_000);

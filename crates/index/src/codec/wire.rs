@@ -108,8 +108,8 @@ impl<'a, W: Write> Encoder<'a, W> {
     pub(crate) fn keys(&mut self, keys: &[BlockKey]) -> io::Result<()> {
         let mut buffer = [0u8; KEYS_PER_BUFFER * 8];
         for some in keys.chunks(KEYS_PER_BUFFER) {
-            for (slot, key) in buffer.chunks_exact_mut(8).zip(some) {
-                slot.copy_from_slice(&key.0.to_le_bytes());
+            for (slot, key) in buffer.as_chunks_mut().0.iter_mut().zip(some) {
+                *slot = key.0.to_le_bytes();
             }
             self.to.write_all(&buffer[..some.len() * 8])?;
         }
@@ -239,10 +239,8 @@ impl<R: Read> Decoder<R> {
         while left > 0 {
             let now = left.min(KEYS_PER_BUFFER);
             self.fill(&mut buffer[..now * 8], what)?;
-            for bytes in buffer[..now * 8].chunks_exact(8) {
-                take(BlockKey(u64::from_le_bytes(
-                    bytes.try_into().expect("chunks have eight bytes"),
-                )));
+            for bytes in buffer[..now * 8].as_chunks().0 {
+                take(BlockKey(u64::from_le_bytes(*bytes)));
             }
             left -= now;
         }

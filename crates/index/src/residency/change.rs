@@ -19,7 +19,7 @@ struct SegmentRange {
 
 /// Result of following a chain through the segments.
 struct MatchedPath {
-    ranges: SmallVec<[SegmentRange; 8]>,
+    ranges: SmallVec<SegmentRange, 8>,
     /// Number of keys that were found.
     found: usize,
     /// The position after the last key that was found. `None` at the root.

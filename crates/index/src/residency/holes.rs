@@ -251,7 +251,7 @@ fn fill(gaps: &mut Vec<(u32, u32)>, start: u32, end: u32, newly: &mut impl FnMut
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

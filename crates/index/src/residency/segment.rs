@@ -35,7 +35,7 @@ pub(super) struct Segment {
     /// The largest offset of a child; 0 without children.
     pub child_max: u32,
     /// The chunks that contain the keys.
-    pub chunks: SmallVec<[ChunkId; 4]>,
+    pub chunks: SmallVec<ChunkId, 4>,
     /// How much of the segment each holder has.
     pub coverages: CoverageSet,
 }

@@ -11,7 +11,7 @@ use cairn_index::{
 };
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn any_op() -> impl Strategy<Value = Op> {
     let keys = prop::collection::vec(any::<u64>().prop_map(BlockKey), 1..200);

@@ -5,7 +5,7 @@ use cairn_blocks::{BlockKey, Depth};
 use cairn_index::codec::{DecodeError, decode_snapshot};
 use cairn_index::{HolderId, IndexState, Residency};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const HOLDERS: u32 = 3;
 

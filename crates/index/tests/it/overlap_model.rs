@@ -11,7 +11,7 @@ use cairn_index::{
     Stored, Tier, WorkerId,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const UNITS: [u32; 5] = [1, 16, 48, 64, 100];
 

@@ -14,7 +14,7 @@ use cairn_index::{HolderId, Residency};
 use cairn_testkit::seeds;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 type Step = [u32; 5];
 

@@ -46,19 +46,15 @@ pub(super) fn check_identity(input: &mut Reader<'_>, config: &SourceConfig) -> R
     if input.u32("block size")? != config.block_size.tokens() {
         return Err(CheckpointError::Other("canonical block size"));
     }
-    let tiers = input.count("tiers", 1)?;
-    let same_count = tiers == config.tiers.len();
-    for i in 0..tiers {
-        let code = input.u8("tiers")?;
-        if !same_count || code != tier_code(config.tiers[i]) {
+    if input.count("tiers", 1)? != config.tiers.len() {
+        return Err(CheckpointError::Other("set of tiers"));
+    }
+    for tier in &config.tiers {
+        if input.u8("tiers")? != tier_code(*tier) {
             return Err(CheckpointError::Other("set of tiers"));
         }
     }
-    if same_count {
-        Ok(())
-    } else {
-        Err(CheckpointError::Other("set of tiers"))
-    }
+    Ok(())
 }
 
 pub(super) fn write_session(out: &mut Writer, session: &Session) {

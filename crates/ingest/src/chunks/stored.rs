@@ -25,7 +25,7 @@ struct Key {
 #[derive(Debug, Default)]
 struct Chunk {
     /// In ascending order.
-    keys: SmallVec<[Key; 1]>,
+    keys: SmallVec<Key, 1>,
     /// Whether the keys of one layout are complete.
     is_complete: bool,
     /// Whether the index has the chunk after applying all batches.

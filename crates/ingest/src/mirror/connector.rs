@@ -166,7 +166,7 @@ impl Mirror {
     /// arrives. No later event would announce the block, so it stays if the GPU has held it since such a write.
     pub(crate) fn drop_missed(&mut self, key: BlockKey) {
         let has_lost = |tier: &usize| !self.unremoved.are_reported[*tier] && self.blocks.held(*tier) > 0;
-        let tiers: SmallVec<[usize; TIERS]> = (1..TIERS).filter(has_lost).collect();
+        let tiers: SmallVec<usize, TIERS> = (1..TIERS).filter(has_lost).collect();
         if tiers.is_empty() {
             return;
         }

@@ -29,7 +29,7 @@ pub(crate) struct PrefixEnds {
     /// By slot and tier.
     earliest: Vec<[EarliestEnd; TIERS]>,
     /// Blocks below a block. May contain others, whose slots were used again.
-    children: SeededMap<Slot, SmallVec<[Slot; 2]>>,
+    children: SeededMap<Slot, SmallVec<Slot, 2>>,
     /// Blocks of the primary group that changed.
     touched: Vec<Slot>,
     /// The rule has changed, which concerns all blocks.

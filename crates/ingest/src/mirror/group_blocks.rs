@@ -30,7 +30,7 @@ pub(crate) struct GroupBlocks {
     /// primary block's end, the nearest first.
     inner: SeededMap<(EngineHash, u32), Box<[EngineHash]>>,
     /// The blocks of the primary group whose list in `inner` has a hash. Prompts can diverge inside of a block.
-    outer: SeededMap<EngineHash, SmallVec<[EngineHash; 1]>>,
+    outer: SeededMap<EngineHash, SmallVec<EngineHash, 1>>,
     /// Entries after the last sweep.
     swept: usize,
     /// Blocks that changed since [`GroupBlocks::take_changed`].

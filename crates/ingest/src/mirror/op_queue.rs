@@ -18,7 +18,7 @@ const MAX_OPS: usize = 1 << 10;
 pub(crate) struct Changes {
     pub(crate) ops: Vec<Op>,
     /// For each op, the block that a store ends with.
-    pub(crate) tails: SmallVec<[Option<Slot>; 4]>,
+    pub(crate) tails: SmallVec<Option<Slot>, 4>,
 }
 
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Learns from an engine's stores which part of a cached prefix is reused. Engines don't report these settings.
 
 use cairn_index::{CacheNotes, ReuseRule};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::Mirror;
 use super::blocks::{ROOT, Slot, UNVERIFIED};
@@ -218,8 +218,8 @@ impl Mirror {
     }
 
     /// The blocks that an event means by `last`, deepest first: the whole chunk, or only `last`.
-    pub(super) fn blocks_meant(&self, last: Slot, tier: usize) -> SmallVec<[Slot; 4]> {
-        let mut meant = smallvec![last];
+    pub(super) fn blocks_meant(&self, last: Slot, tier: usize) -> SmallVec<Slot, 4> {
+        let mut meant = SmallVec::from([last]);
         if !self.names_last_only(tier) {
             return meant;
         }

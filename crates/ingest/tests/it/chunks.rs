@@ -9,7 +9,7 @@ use cairn_index::{
 use cairn_ingest::{AuditOutcome, ChunkId, ChunkPart, ChunkSource, Effect, HolderAudit, Millis};
 use cairn_testkit::sources;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const SEED: ClusterSeed = ClusterSeed(7);
 const POOL: &str = "pool";

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use cairn_blocks::Token;
 use cairn_ingest::{EngineEvent, EngineHash, Medium, Removed, SpecKind, Stored};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// Kind, block size and window of a group.

@@ -11,7 +11,7 @@ use cairn_ingest::{
 use cairn_testkit::rig::{self, Options, POOL, Rig, batch, offload, stored, tokens};
 use cairn_testkit::sources;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::hybrid_engine::{Engine, Group, Model};
 

@@ -57,7 +57,7 @@ impl Template {
         };
         let root = tokenize(text(&body["cache_salt"])).iter().fold(1, |a, b| mix(a ^ b));
         let tokens = tokenize(&self.render(&body));
-        let keys = tokens.chunks_exact(BLOCK_TOKENS).scan(root, |key, block| {
+        let keys = tokens.as_chunks::<BLOCK_TOKENS>().0.iter().scan(root, |key, block| {
             *key = block.iter().fold(*key, |a, b| mix(a ^ b));
             Some(BlockKey(*key))
         });

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error, RootCertStore};
@@ -69,7 +68,7 @@ pub(super) fn problem_now(certificate: &CertificateDer<'_>) -> Option<String> {
 /// needed.
 fn refusal(certificate: &CertificateDer<'_>, time: UnixTime) -> Option<CertificateError> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
-    let algorithms = default_provider().signature_verification_algorithms.all;
+    let algorithms = crate::tls::provider().signature_verification_algorithms.all;
     match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], time, algorithms) {
         Err(Error::InvalidCertificate(error)) => Some(error),
         Ok(()) | Err(_) => None,

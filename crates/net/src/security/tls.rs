@@ -65,7 +65,7 @@ impl Tls {
     /// [`SecurityError::Content`] if a file has no certificate or key, [`SecurityError::Tls`] if certificate and key
     /// don't fit together.
     pub(super) fn new(security: &Security, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::tls::provider());
         let key = own_key(security, files, &provider)?;
         let ends = [
             (

@@ -3,15 +3,14 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     SerialNumber,
 };
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -72,7 +71,7 @@ impl Authority {
         for root in CertificateDer::pem_slice_iter(self.certificate.as_bytes()) {
             roots.add(root?)?;
         }
-        let algorithms = default_provider().signature_verification_algorithms.all;
+        let algorithms = cairn_net::tls::provider().signature_verification_algorithms.all;
         let parsed = ParsedCertificate::try_from(certificate)?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), algorithms)?;
         Ok(())
@@ -109,7 +108,7 @@ fn params(names: &[String], subject: &str, days: u32) -> anyhow::Result<Certific
 
 fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let mut bytes = [0; N];
-    let filled = OsRng.try_fill_bytes(&mut bytes);
+    let filled = SysRng.try_fill_bytes(&mut bytes);
     filled.context("cannot read random bytes from the operating system")?;
     Ok(bytes)
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, ServerState};
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::JoinSet;
 
 use super::{Consensus, Inner, ReceiveError, RunState};

@@ -18,7 +18,7 @@ use cairn_index::{Incarnation, RegisterOutcome, Reply, codec};
 use cairn_raft_store::{Consensus, DiskLimits, Options, Peer, Retention};
 use cairn_testkit::{Process, env_or, eventually, fixture};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::harness::Nobody;
 use crate::{commands, syscall_shim};

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use cairn_raft_store::testing::{Encoded, recode};
 use cairn_testkit::{damage, heap};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Writes random values in the documented layout: little-endian words, and length-prefixed byte strings.
 struct Draft<'r> {

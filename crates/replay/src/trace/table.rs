@@ -24,7 +24,7 @@ use super::unpack::Content;
 /// Number of bytes and of lines in which the header is searched.
 const HEAD_BYTES: u64 = 1 << 16;
 const HEAD_LINES: usize = 50;
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const SEPARATORS: [u8; 4] = *b",;\t|";
 
 /// Positions of the known columns.
 #[derive(Default)]

@@ -9,7 +9,7 @@ use cairn_replay::{Options, Run};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::{Tally, seeds};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 /// Tokens for each block id of the traces.

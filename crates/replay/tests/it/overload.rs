@@ -2,7 +2,7 @@
 
 use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::trace::{Trace, synthetic};
-use cairn_replay::{GeneratedLoad, Model, Options, Run};
+use cairn_replay::{GeneratedLoad, Model, Options, Run, StoreView};
 use cairn_routing::PolicyConfig;
 
 use crate::targets::data;
@@ -192,4 +192,25 @@ fn generated_loads_are_not_lost() {
         let compared = load.compare(Micros(600_000_000)).unwrap();
         assert!(!compared.is_lost, "{compared:#?}");
     }
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn inferred_store_is_a_tier_only_if_it_keeps_conversations() {
+    let trace = synthetic("overload", 1).unwrap();
+    let with = |shared_tokens, shared_view| {
+        let options = Options {
+            shared_tokens,
+            shared_view,
+            ..agents(96, 2, true)
+        };
+        kv(&trace, &options)
+    };
+    let [empty, unknown] = [StoreView::Inferred, StoreView::Hidden].map(|view| with(16, view));
+    assert_eq!(empty.ttft_curve_ms, unknown.ttft_curve_ms);
+
+    let [large, known] = [StoreView::Inferred, StoreView::Indexed].map(|view| with(100_000_000, view));
+    let rates = [&large, &known].map(|run| run.throughput_rps);
+    assert!(rates[0] > 0.95 * rates[1], "{rates:?}");
+    assert!((large.predicted_hit - large.hit).abs() < 0.05, "{large:?}");
 }

@@ -3,7 +3,7 @@
 use cairn_replay::trace::{NamedField, ReadOptions, Trace, TraceError, read};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const TABLE: &str = "session_id,arrival_time,prefix_len,input_len,output_len\n1,0,0,1000,10\n1,500,1100,900,10\n";
 const LOG: &str = r#"{"api_receive_ts": 1780000000.5, "stats": {"in": 500, "cached": 20, "out": 5}, "prompt_tokens": 7}

@@ -13,7 +13,7 @@ use cairn_replay::{Options, Rehearsal, rehearse, run};
 use cairn_routing::PolicyConfig;
 use cairn_trial::{Design, Interval, Report, Verdict};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::targets::data;
 

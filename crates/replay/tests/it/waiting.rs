@@ -6,7 +6,7 @@ use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::instructions;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// `count` requests at even intervals within `seconds`. Prompts have 500 to 40,000 tokens, and responses 30 to 900.
 fn requests(count: usize, seconds: usize) -> Trace {

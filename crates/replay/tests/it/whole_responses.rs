@@ -5,7 +5,7 @@ use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_replay::{Options, Run};
 use cairn_routing::PolicyConfig;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 const BLOCK: u32 = 128;

@@ -109,8 +109,8 @@ impl Forecast {
             let (youngest, oldest) = (self.counted_until.saturating_sub(began), now.saturating_sub(began));
             for at in range(youngest)..=range(oldest) {
                 let passed = (oldest as f64).min(start(at + 1)) - (youngest as f64).max(start(at));
-                for (class, waiting) in group.waiting.iter().enumerate() {
-                    self.waited[class][at] += f64::from(*waiting) * passed.max(0.0);
+                for (waited, waiting) in self.waited.iter_mut().zip(&group.waiting) {
+                    waited[at] += f64::from(*waiting) * passed.max(0.0);
                 }
             }
         }
@@ -167,7 +167,7 @@ impl Forecast {
                 rates[age] = (self.used[class][age] + ASSUMED_USES) / (self.waited[class][age] + assumed_wait);
                 reused[age] = 1.0 - (-rates[age] * (start(age + 1) - start(age))).exp();
             }
-            for from in 0..AGES {
+            for (from, worth) in self.worth[class].iter_mut().enumerate() {
                 // Keep the value until some age: expected hits and time, and the best ratio of the two.
                 let (mut left, mut hits, mut time, mut best) = (1.0, 0.0, 0.0, 0.0_f64);
                 for age in from..AGES {
@@ -179,7 +179,7 @@ impl Forecast {
                         break;
                     }
                 }
-                self.worth[class][from] = best;
+                *worth = best;
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use cairn_retention::FileRetention;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// A prompt is sent, and its files appear in this order. Returns the deleted chunks.
 fn write(retention: &mut FileRetention, prompt: &[u64], files: &[u64]) -> Vec<u64> {

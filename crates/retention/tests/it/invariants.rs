@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_retention::Retention;
 use cairn_testkit::instructions;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Random calls. Returns all evicted keys in order.
 fn run(seed: u64, calls: usize) -> Vec<u64> {

@@ -53,7 +53,7 @@ fn find(headers: &HeaderMap, body: &[u8], name: &str) -> Option<Range<usize>> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -47,7 +47,7 @@ pub(super) struct Conversion {
 /// A [`Conversion`] as the cache keeps it.
 #[derive(Clone, Debug)]
 pub(crate) struct Converted {
-    pub(super) parts: Option<SmallVec<[Arc<Part>; 2]>>,
+    pub(super) parts: Option<SmallVec<Arc<Part>, 2>>,
     pub(super) is_marked: bool,
     /// The role of the item itself.
     pub(super) role: Role,
@@ -140,7 +140,7 @@ impl Step<'_> {
     where
         C: FnOnce(Vec<Value>) -> Vec<Value>,
     {
-        let numbers: SmallVec<[[u8; 8]; 8]> = parts.iter().map(|part| part.number.to_le_bytes()).collect();
+        let numbers: SmallVec<[u8; 8], 8> = parts.iter().map(|part| part.number.to_le_bytes()).collect();
         let combined = self.cached(self.name.then(numbers.as_flattened()), || {
             let values = parts.iter().map(|part| part.json.clone()).collect();
             (Role::Other, Some(combine(values)).into())

@@ -51,7 +51,7 @@ impl Cursor<'_> {
         let mut content = None;
         self.skip_space();
         self.expect_byte(b'{', "").ok()?;
-        for end in [b',', b'}'] {
+        for end in *b",}" {
             self.skip_space();
             let key = self.string().ok()?;
             self.skip_space();

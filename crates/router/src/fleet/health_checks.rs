@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use cairn_facts::{Activity, NIM_HEALTH_PATH, is_absent};
 use cairn_index::Role;
 use http::StatusCode;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::Notify;
 
 use crate::config::Config;

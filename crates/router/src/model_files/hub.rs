@@ -16,7 +16,7 @@ use bytes::Bytes;
 use cairn_net::http::{Client, Limits, Response, bearer};
 use http::{Method, Request, StatusCode, header};
 use parking_lot::Mutex;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use url::Url;
 
 use crate::config::Config;
@@ -378,7 +378,7 @@ fn redirected(from: &Url, location: &str) -> Option<Url> {
 fn client() -> Result<Client, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(cairn_net::tls::provider()));
     let builder = builder
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;

@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn damaged_json_keeps_little_memory() {
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         const PARTS: [&str; 10] = ["{", "}", "[", "]", "\"", "\\", ",", ":", "\"status\"", "\"output\":"];
         let mut random = rand::rngs::SmallRng::seed_from_u64(1);
         for _ in 0..200 {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use cairn_proto::message;
 use envoy_types::pb::envoy::config::core::v3 as core;
 use envoy_types::pb::envoy::extensions::filters::http::ext_proc::v3::processing_mode::BodySendMode;
 use envoy_types::pb::envoy::service::ext_proc::v3 as pb;
@@ -101,13 +102,16 @@ pub(super) fn read(message: pb::ProcessingRequest) -> Result<Option<(Side, Part)
         data: body.body.into(),
         is_last: body.end_of_stream,
     };
-    Ok(message.request.map(|request| match request {
-        Request::RequestHeaders(sent) => (Side::Request, head(sent)),
-        Request::RequestBody(sent) => (Side::Request, body(sent)),
-        Request::RequestTrailers(_) => (Side::Request, Part::Trailers),
-        Request::ResponseHeaders(sent) => (Side::Response, head(sent)),
-        Request::ResponseBody(sent) => (Side::Response, body(sent)),
-        Request::ResponseTrailers(_) => (Side::Response, Part::Trailers),
+    Ok(message.request.and_then(|request| {
+        Some(match request {
+            Request::RequestHeaders(sent) => (Side::Request, head(sent)),
+            Request::RequestBody(sent) => (Side::Request, body(sent)),
+            Request::RequestTrailers(_) => (Side::Request, Part::Trailers),
+            Request::ResponseHeaders(sent) => (Side::Response, head(sent)),
+            Request::ResponseBody(sent) => (Side::Response, body(sent)),
+            Request::ResponseTrailers(_) => (Side::Response, Part::Trailers),
+            _ => return None,
+        })
     }))
 }
 
@@ -217,34 +221,32 @@ fn value(field: &core::HeaderValue) -> &[u8] {
 /// Converts a message for the gateway.
 pub(super) fn write(side: Side, reply: Reply) -> pb::ProcessingResponse {
     let common = |edits: &Edits, body: Option<Mutation>| {
-        Some(pb::CommonResponse {
+        Some(message!(pb::CommonResponse {
             header_mutation: mutation(edits),
-            body_mutation: body.map(|body| pb::BodyMutation { mutation: Some(body) }),
-            ..Default::default()
-        })
+            body_mutation: body.map(|body| message!(pb::BodyMutation { mutation: Some(body) })),
+        }))
     };
     let body = |response| match side {
-        Side::Request => Response::RequestBody(pb::BodyResponse { response }),
-        Side::Response => Response::ResponseBody(pb::BodyResponse { response }),
+        Side::Request => Response::RequestBody(message!(pb::BodyResponse { response })),
+        Side::Response => Response::ResponseBody(message!(pb::BodyResponse { response })),
     };
     let dynamic_metadata = match &reply {
         Reply::Head(edits) | Reply::Body(_, edits) => edits.destination.map(destination),
         Reply::Chunk { .. } | Reply::Trailers | Reply::Own(_) => None,
     };
     let response = match (reply, side) {
-        (Reply::Head(edits), Side::Request) => Response::RequestHeaders(pb::HeadersResponse {
+        (Reply::Head(edits), Side::Request) => Response::RequestHeaders(message!(pb::HeadersResponse {
             response: common(&edits, None),
-        }),
-        (Reply::Head(edits), Side::Response) => Response::ResponseHeaders(pb::HeadersResponse {
+        })),
+        (Reply::Head(edits), Side::Response) => Response::ResponseHeaders(message!(pb::HeadersResponse {
             response: common(&edits, None),
-        }),
+        })),
         (Reply::Body(data, edits), _) => body(common(&edits, Some(Mutation::Body(data.into())))),
         (Reply::Chunk { data, is_last }, _) => {
-            let chunk = Mutation::StreamedResponse(pb::StreamedBodyResponse {
+            let chunk = Mutation::StreamedResponse(message!(pb::StreamedBodyResponse {
                 body: data.into(),
                 end_of_stream: is_last,
-                ..Default::default()
-            });
+            }));
             body(common(&Edits::default(), Some(chunk)))
         }
         (Reply::Trailers, Side::Request) => Response::RequestTrailers(Default::default()),
@@ -252,33 +254,31 @@ pub(super) fn write(side: Side, reply: Reply) -> pb::ProcessingResponse {
         (Reply::Own(response), _) => {
             let (head, data) = response.into_parts();
             let code = head.status.as_u16().into();
-            Response::ImmediateResponse(pb::ImmediateResponse {
-                status: Some(HttpStatus { code }),
+            Response::ImmediateResponse(message!(pb::ImmediateResponse {
+                status: Some(message!(HttpStatus { code })),
                 headers: mutation(&Edits {
                     set: head.headers,
                     ..Edits::default()
                 }),
                 body: data.into(),
-                ..Default::default()
-            })
+            }))
         }
     };
-    pb::ProcessingResponse {
+    message!(pb::ProcessingResponse {
         response: Some(response),
         dynamic_metadata,
-        ..Default::default()
-    }
+    })
 }
 
 fn mutation(edits: &Edits) -> Option<pb::HeaderMutation> {
-    let field = |name: &str, value: &[u8]| core::HeaderValueOption {
-        header: Some(core::HeaderValue {
-            key: name.to_owned(),
-            raw_value: value.to_vec(),
-            ..Default::default()
-        }),
-        append_action: core::header_value_option::HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
-        ..Default::default()
+    let field = |name: &str, value: &[u8]| {
+        message!(core::HeaderValueOption {
+            header: Some(message!(core::HeaderValue {
+                key: name.to_owned(),
+                raw_value: value.to_vec(),
+            })),
+            append_action: core::header_value_option::HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
+        })
     };
     let set = edits
         .set
@@ -295,16 +295,18 @@ fn mutation(edits: &Edits) -> Option<pb::HeaderMutation> {
     // Gateways differ in whether headers are removed or set first.
     let removed = edits.remove.iter().filter(|name| !edits.set.contains_key(*name));
     let remove_headers: Vec<_> = removed.map(ToString::to_string).collect();
-    (!set_headers.is_empty() || !remove_headers.is_empty()).then_some(pb::HeaderMutation {
+    (!set_headers.is_empty() || !remove_headers.is_empty()).then_some(message!(pb::HeaderMutation {
         set_headers,
         remove_headers,
-    })
+    }))
 }
 
 /// One address, because some gateways fail on a list with fallbacks.
 fn destination(address: SocketAddr) -> Struct {
-    let one = |key: &str, kind| Struct {
-        fields: [(key.to_owned(), Value { kind: Some(kind) })].into(),
+    let one = |key: &str, kind| {
+        message!(Struct {
+            fields: [(key.to_owned(), message!(Value { kind: Some(kind) }))].into(),
+        })
     };
     let balancer = one(DESTINATION, Kind::StringValue(address.to_string()));
     one(BALANCER, Kind::StructValue(balancer))
@@ -318,10 +320,11 @@ mod tests {
     #[ignore = "needs valgrind"]
     fn heads_are_read_in_linear_time_needs_valgrind() {
         let head = |size: usize| {
-            let field = |key: String, value: &str| core::HeaderValue {
-                key,
-                value: value.to_owned(),
-                ..Default::default()
+            let field = |key: String, value: &str| {
+                message!(core::HeaderValue {
+                    key,
+                    value: value.to_owned(),
+                })
             };
             let mut fields = Vec::from_iter((0..size).map(|at| field(format!("x-cairn-{at}"), "1")));
             fields.extend((0..size).map(|_| field("x-repeated".into(), "1")));
@@ -330,9 +333,9 @@ mod tests {
 
             let addresses = (0..size).map(|port| format!("127.0.0.1:{port},")).collect();
             let kind = Some(Kind::StringValue(addresses));
-            let hint = Struct {
-                fields: [(SUBSET.to_owned(), Value { kind })].into(),
-            };
+            let hint = message!(Struct {
+                fields: [(SUBSET.to_owned(), message!(Value { kind }))].into(),
+            });
             let mut metadata = core::Metadata::default();
             metadata.filter_metadata.insert(SUBSET_HINT.to_owned(), hint);
             Head {

@@ -62,7 +62,7 @@ impl Audit {
     pub(crate) fn record(&self, source: Source, kind: Kind, is_equal: bool) {
         let doubts = &self.doubts[source as usize][kind as usize];
         if is_equal {
-            let _ = doubts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |missing| missing.checked_sub(1));
+            let _ = doubts.try_update(Ordering::Relaxed, Ordering::Relaxed, |missing| missing.checked_sub(1));
         } else if doubts.swap(EQUAL_TO_TRUST, Ordering::Relaxed) == 0 {
             tracing::warn!(
                 kind = kind.as_str(),

@@ -46,7 +46,7 @@ impl Verifications {
     pub(crate) fn set(&self, engine: EngineType, kind: Kind, verification: Verification) {
         let shift = shift(kind);
         let update = |all: u64| Some(all & !(3 << shift) | u64::from(verification as u8) << shift);
-        let _ = self.results[engine as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, update);
+        let _ = self.results[engine as usize].try_update(Ordering::AcqRel, Ordering::Acquire, update);
     }
 
     pub(crate) fn clear(&self) {

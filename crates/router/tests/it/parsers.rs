@@ -11,7 +11,7 @@ use cairn_router::testing::{
 use cairn_testkit::damage::{each_damaged, parts};
 use cairn_testkit::{heap, instructions, sources};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
 /// Memory that a parser may need for this input.
@@ -213,7 +213,7 @@ fn lax_value(random: &mut SmallRng) -> Vec<u8> {
         1 => "9".repeat(random.random_range(290..330)).into(),
         2 => {
             let pieces = (0..random.random_range(0..5)).flat_map(|_| PIECES[random.random_range(0..7)]);
-            [b'"'].iter().chain(pieces).chain(b"\"").copied().collect()
+            b"\"".iter().chain(pieces).chain(b"\"").copied().collect()
         }
         3 => {
             let (open, close) = [("[", "]"), ("{\"a\":", "}"), ("[[],", ",{}]")][random.random_range(0..3)];

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use cairn_proto::message;
 use cairn_router::{Config, PickerTls, Running, TenantConfig};
 use cairn_testkit::engine::Engine;
 use cairn_testkit::eventually;
@@ -16,7 +17,7 @@ use pb::external_processor_client::ExternalProcessorClient;
 use pb::processing_request::Request;
 use pb::processing_response::Response;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -41,24 +42,21 @@ async fn connect(address: Option<SocketAddr>) -> Channel {
 }
 
 fn message(request: Request) -> pb::ProcessingRequest {
-    pb::ProcessingRequest {
-        request: Some(request),
-        ..Default::default()
-    }
+    message!(pb::ProcessingRequest { request: Some(request) })
 }
 
 /// Headers with text values, as sent by older gateways.
 fn headers(fields: &[(&str, &str)]) -> pb::HttpHeaders {
-    let field = |(key, value): &(&str, &str)| HeaderValue {
-        key: (*key).into(),
-        value: (*value).into(),
-        ..Default::default()
+    let field = |(key, value): &(&str, &str)| {
+        message!(HeaderValue {
+            key: (*key).into(),
+            value: (*value).into(),
+        })
     };
     let headers = fields.iter().map(field).collect();
-    pb::HttpHeaders {
-        headers: Some(HeaderMap { headers }),
-        ..Default::default()
-    }
+    message!(pb::HttpHeaders {
+        headers: Some(message!(HeaderMap { headers })),
+    })
 }
 
 fn post(more: &[(&str, &str)]) -> pb::ProcessingRequest {
@@ -67,11 +65,10 @@ fn post(more: &[(&str, &str)]) -> pb::ProcessingRequest {
 }
 
 fn body(text: &str, end_of_stream: bool) -> pb::HttpBody {
-    pb::HttpBody {
+    message!(pb::HttpBody {
         body: text.into(),
         end_of_stream,
-        ..Default::default()
-    }
+    })
 }
 
 /// A whole request and its response.
@@ -137,7 +134,7 @@ fn chunk(reply: &Response) -> Option<pb::StreamedBodyResponse> {
     };
     match reply.response.clone()?.body_mutation?.mutation? {
         Mutation::StreamedResponse(chunk) => Some(chunk),
-        Mutation::Body(_) | Mutation::ClearBody(_) => None,
+        _ => None,
     }
 }
 
@@ -190,17 +187,16 @@ async fn subset_hint_may_be_a_list_and_an_empty_one_allows_nothing() {
     let router = router(with_picker(config(&[&engines[0], &engines[1]]))).await;
     let channel = connect(router.picker_addr).await;
     let pick = async |entries: &[&str]| {
-        let value = |kind| Value { kind: Some(kind) };
+        let value = |kind| message!(Value { kind: Some(kind) });
         let values = entries.iter().map(|entry| value(Kind::StringValue((*entry).into())));
-        let list = value(Kind::ListValue(ListValue {
+        let list = value(Kind::ListValue(message!(ListValue {
             values: values.collect(),
-        }));
+        })));
         let fields = [(format!("{DESTINATION}-subset"), list)].into();
         let mut head = post(&[]);
-        head.metadata_context = Some(Metadata {
-            filter_metadata: [("envoy.lb.subset_hint".into(), Struct { fields })].into(),
-            ..Default::default()
-        });
+        head.metadata_context = Some(message!(Metadata {
+            filter_metadata: [("envoy.lb.subset_hint".into(), message!(Struct { fields }))].into(),
+        }));
         picked(&play(&channel, exchange(head)).await.0).map(|edits| set(&edits, DESTINATION).unwrap())
     };
     for engine in &engines {

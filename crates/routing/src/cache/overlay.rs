@@ -109,7 +109,7 @@ impl OverlayEntry {
 /// The entries that have one key.
 #[derive(Debug, Default)]
 struct Holders {
-    ids: SmallVec<[OverlayId; 2]>,
+    ids: SmallVec<OverlayId, 2>,
     /// A hash of the set. Lookups compare it in place of `ids`, whose memory the CPU rarely has cached.
     hash: u64,
 }
@@ -459,7 +459,7 @@ impl Overlay {
     /// cached are removed.
     pub(crate) fn look_up(&mut self, keys: &[BlockKey], committed: impl Fn(Slot) -> u32, out: &mut SpeculativeBlocks) {
         out.clear();
-        let mut confirmed = SmallVec::<[OverlayId; 4]>::new();
+        let mut confirmed = SmallVec::<OverlayId, 4>::new();
         self.for_each_run(keys, |Run { first, last, ids }| {
             for id in ids {
                 let prefix = &self.entries[*id];

@@ -1,6 +1,7 @@
 //! The load of each priority class in a pool, from all routers, and the headroom that follows from it.
 
 use std::collections::BTreeMap;
+use std::f64::consts::GOLDEN_RATIO;
 
 use cairn_index::{Role, WorkerId};
 
@@ -21,8 +22,6 @@ const PEAK_TOKENS_MAX: u64 = 1 << 36;
 /// this number. Further ones would wait in the engine, ahead of the higher classes.
 const PROBE_SHARE: f64 = 1.0 / 16.0;
 const PROBE_SLOTS_MIN: f64 = 4.0;
-/// The multiples of this number are the most evenly spread over the fractions from 0 to 1.
-const GOLDEN_RATIO: f64 = 1.618_033_988_749_895;
 
 /// The number of requests that wait for a pool in this router, by class.
 pub(crate) type WaitingByClass = BTreeMap<ClassKey, u32>;
@@ -314,6 +313,7 @@ impl Fleet {
             slots: state.slots.into(),
             tokens: state.facts.capacity_tokens as f64,
         };
+        // The multiples of this number are the most evenly spread over the fractions from 0 to 1.
         let rounding = (0.5 + f64::from(worker.0) * GOLDEN_RATIO).fract();
         let own = (classes.responses.range(..=class)).filter_map(|(_, responses)| responses.growth.get(&worker));
         let remote = classes.remote_peaks.range((worker, i32::MIN)..=(worker, class));

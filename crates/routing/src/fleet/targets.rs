@@ -55,7 +55,7 @@ impl Fleet {
 
     /// Brings one worker and its group up to date.
     pub(crate) fn sum_up_worker(&self, now: Micros, slot: Slot, ledger: &mut Ledger) {
-        for rank in SmallVec::<[Slot; 16]>::from_slice(ledger.ranks(&slot)) {
+        for rank in SmallVec::<Slot, 16>::from(ledger.ranks(&slot)) {
             if ledger.has_responses(rank)
                 && let Some(state) = self.get(rank)
                 && let Some(model) = self.model(&state.facts.pool)

@@ -123,7 +123,7 @@ impl WorkingSet {
 mod tests {
     use cairn_blocks::BlockKey;
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

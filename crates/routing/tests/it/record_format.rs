@@ -10,7 +10,7 @@ use cairn_routing::{
 };
 use cairn_testkit::golden;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::fixtures;

@@ -3,7 +3,7 @@
 use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, ModelConfig, Timing};
 use cairn_routing::{Claim, DISPATCH_INTERVAL, Demand, Micros};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::scenario::seeds;
 use crate::world::{Call, Engine, Outcome, Request, Settings, World, keys};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Removed, Stored};
 use cairn_survey::{Counters, Observation, PoolReport, Survey, Worker};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub const BLOCK: u32 = 16;

@@ -2,7 +2,7 @@ use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Removed, Stored};
 use cairn_survey::{Observation, PoolReport, Report, Survey};
 use cairn_testkit::heap;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::fleet::{Load, worker};
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use cairn_net::tls;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -25,7 +24,7 @@ impl Identity {
         let key_pem = std::fs::read(key_file).map_err(|error| format!("the key can't be read: {error}"))?;
         let chain = tls::certificates(&chain_pem).map_err(|fault| format!("the certificate's file {fault}"))?;
         let key = PrivateKeyDer::from_pem_slice(&key_pem).map_err(|_| "the key's file has no valid PEM key")?;
-        let certified = CertifiedKey::from_der(chain, key, &ring::default_provider())
+        let certified = CertifiedKey::from_der(chain, key, &cairn_net::tls::provider())
             .map_err(|error| format!("the key can't be used with the certificate: {error}"))?;
         Ok(Self {
             grpc: tonic::transport::Identity::from_pem(chain_pem, key_pem),

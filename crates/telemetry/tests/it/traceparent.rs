@@ -4,7 +4,7 @@ use cairn_testkit::damage;
 
 use cairn_telemetry::TraceContext;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 #[test]
 fn random_headers_are_written_as_they_are_read() {

@@ -7,7 +7,7 @@ use cairn_testkit::heap;
 use bytes::{Buf, Bytes, BytesMut};
 use cairn_tier::resp::{ARGUMENT_BYTES_MAX, Parsed, Parser, ProtocolError, Reply, line_end};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// A command as intended by a client.
 #[derive(Clone, Debug, PartialEq)]

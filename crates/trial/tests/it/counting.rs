@@ -3,7 +3,7 @@
 use cairn_trial::{Outcome, Request, Side, Slo, Trial, TrialState};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::{SLICE_MS, complete, design, filled, open, request, steady, trial};
 

@@ -2,7 +2,7 @@
 
 use cairn_trial::{Design, Outcome, Request, Schedule, Side, Trial};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::{design, open, request, side_at};
 

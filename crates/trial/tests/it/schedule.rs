@@ -2,7 +2,7 @@
 
 use cairn_trial::{InvalidSchedule, Schedule, Side, Traffic, slice_length_ms};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn order(seed: u64, pairs: u64) -> String {
     let schedule = Schedule::new(seed, 1_000, pairs * 2_000 + 1_999).unwrap();

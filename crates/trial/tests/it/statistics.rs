@@ -2,7 +2,7 @@
 
 use cairn_trial::{Report, Side, Verdict};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::{SLICE_MS, complete, design, request, side_at, trial};
 

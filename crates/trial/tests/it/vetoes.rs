@@ -2,7 +2,7 @@
 
 use cairn_trial::{Obstacle, Report, Request, Schedule, Side, Trial, TrialState, Verdict};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::{SLICE_MS, complete, design, request, side_at, steady, trial, waiting};
 

@@ -459,7 +459,7 @@ mod tests {
     /// An API server that responds to every request with an empty body.
     async fn serve(listener: tokio::net::TcpListener, server: rcgen::CertifiedKey<rcgen::KeyPair>) {
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.signing_key.serialize_der());
-        let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        let tls = rustls::ServerConfig::builder_with_provider(cairn_net::tls::provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

@@ -7,7 +7,7 @@ use cairn_fleet::engine_model::{
     StepOutcome,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{hashes_of, prompt, request, run, small};
 

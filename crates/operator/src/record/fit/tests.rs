@@ -4,7 +4,7 @@ use cairn_fleet::engine_model::{Micros, ModelConfig, Timing};
 use cairn_fleet::{Request, Settings, World, keys};
 use cairn_routing::DEFAULT_SPEEDS;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::record::costs::{self, EXPERT};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use cairn_testkit::env_or;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::simulated_disk::{Disk, Loss};
 use super::writer::{Acknowledged, spawn};

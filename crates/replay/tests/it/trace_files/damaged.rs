@@ -3,7 +3,7 @@
 use cairn_replay::trace::{ReadOptions, read};
 use cairn_testkit::env_or;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::trace_files::damage::each_damaged;
 use crate::trace_files::{SAMPLES, heap, open, options};

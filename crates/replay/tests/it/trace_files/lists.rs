@@ -5,7 +5,7 @@ use std::io::Read;
 use cairn_replay::trace::{NamedField, ReadOptions, read};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::damage::each_damaged;

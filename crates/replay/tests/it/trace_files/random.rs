@@ -2,7 +2,7 @@
 
 use cairn_replay::trace::TimeUnit;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::trace_files::{open, open_in, rows};
 

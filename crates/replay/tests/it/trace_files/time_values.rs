@@ -1,7 +1,7 @@
 //! Fields and units of times are judged by their values.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{open, rows};
 

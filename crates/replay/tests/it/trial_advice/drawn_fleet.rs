@@ -8,7 +8,7 @@ use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_replay::{Options, Scenario};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Large blocks keep a rehearsal cheap.
 const BLOCK_TOKENS: u64 = 1_024;

@@ -257,7 +257,7 @@ pub(super) fn add_tools(chat: &mut FullChat, tools: Parts, choice_is_none: bool)
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::body::chat::converted;

@@ -42,7 +42,7 @@ fn result_does_not_depend_on_chunk_borders() {
 
 #[test]
 fn any_events_mean_the_same_in_any_chunks() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     const PARTS: [&str; 16] = [
         "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\"}}]}\n\n",
         "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n",

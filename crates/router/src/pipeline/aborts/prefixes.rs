@@ -60,7 +60,7 @@ pub(super) fn common_prefix(ids: &Value) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use serde_json::json;
 
     use super::*;

@@ -84,7 +84,7 @@ impl Share {
         let rest = final_bytes.max(bytes) - self.bytes;
         let take = |free: usize| (free >= rest).then(|| free - more);
         let BodyMemory { free, arriving, .. } = &*self.memory;
-        if free.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_err() {
+        if free.try_update(Ordering::AcqRel, Ordering::Acquire, take).is_err() {
             return false;
         }
         arriving.fetch_add(more, Ordering::AcqRel);

@@ -192,7 +192,7 @@ impl Drop for Portion {
 mod tests {
     use futures::FutureExt;
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

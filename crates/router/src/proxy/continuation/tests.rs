@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cairn_tokens::{ModelTokens, Token};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::cut::Cut;

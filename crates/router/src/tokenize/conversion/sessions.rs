@@ -1,6 +1,6 @@
 //! Random conversations of agents, with the edits that clients make between turns.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use serde_json::{Value, json};

@@ -80,7 +80,7 @@ pub(super) struct Group {
     pub(super) meter: Meter,
     pub(super) period: Option<Period>,
     /// The slack of the responses of all routers on all ranks.
-    pub(super) slack: SmallVec<[Slack; 1]>,
+    pub(super) slack: SmallVec<Slack, 1>,
 }
 
 slotmap::new_key_type! {
@@ -226,7 +226,7 @@ impl Ledger {
     }
 
     pub(super) fn settle_all(&mut self, now: Micros) {
-        let all: SmallVec<[GroupId; 16]> = self.groups.all.keys().collect();
+        let all: SmallVec<GroupId, 16> = self.groups.all.keys().collect();
         all.into_iter().for_each(|id| self.settle_group(now, id, true));
     }
 
@@ -313,7 +313,7 @@ impl Ledger {
     /// Adds up the slack of all ranks of a worker's group.
     pub(crate) fn sum_up_group(&mut self, slot: Slot) {
         let Some(group) = self.group(slot) else { return };
-        let mut sums = SmallVec::<[Slack; 1]>::new();
+        let mut sums = SmallVec::<Slack, 1>::new();
         for slack in group.ranks.iter().flat_map(|rank| self.slack_of_rank(*rank)) {
             let kind = |slack: &Slack| (slack.class, slack.is_borrowed, slack.token);
             match sums.iter_mut().find(|sum| kind(sum) == kind(slack)) {

@@ -38,7 +38,7 @@ pub(super) struct Responses {
     all: Vec<TrackedResponse>,
     /// The slack summary, stored inline: each decision reads every worker's summary, and most pools have a single
     /// class.
-    slack: SmallVec<[Slack; 1]>,
+    slack: SmallVec<Slack, 1>,
     /// When the summary expires, and the counts of waiting requests for which the summary holds.
     valid: (Micros, [u32; 3]),
     without_slo: WithoutSlo,
@@ -101,7 +101,7 @@ impl Ledger {
     }
 
     /// What a frame reports of this router's responses on a worker.
-    pub(crate) fn own_slack(&self, slot: Slot) -> SmallVec<[Slack; 2]> {
+    pub(crate) fn own_slack(&self, slot: Slot) -> SmallVec<Slack, 2> {
         let without_slo = self
             .workers
             .get(slot.at())

@@ -1,7 +1,7 @@
 //! Tests of learning from exact, noisy and absurd times.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use cairn_testkit::SeedSearch;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Like [`cairn_testkit::seeds`], but a range also gets seeds with DP groups, pipelines and speculation.
 pub fn seeds_with_shapes(name: &str, usual: Range<u64>) -> SeedSearch {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use cairn_net::security::Credentials;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::config::Config;
 use crate::headers::API_KEY;

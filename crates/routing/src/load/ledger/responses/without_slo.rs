@@ -16,7 +16,7 @@ pub(super) struct WithoutSlo {
     /// Whether frames report the highest class of those responses.
     is_reported: bool,
     /// One for each class; the configuration bounds their number. A DP group uses this field and the next ones of its first rank.
-    debts: SmallVec<[StallDebt; 1]>,
+    debts: SmallVec<StallDebt, 1>,
     /// The highest class that has to pause. Lower ones pause too, because they would otherwise overtake it.
     paused: Option<i32>,
     /// The time of the last review, and the prefill work that other routers had sent by then.
