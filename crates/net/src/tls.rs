@@ -57,15 +57,21 @@ pub fn trusting(roots: impl Into<Arc<RootCertStore>>) -> ConfigBuilder<ClientCon
         .with_root_certificates(roots)
 }
 
+/// A new key for a certificate, on the curve P-256. With TLS 1.2, Envoy rejects `rcgen`'s default, P-384.
+pub fn new_key() -> Result<rcgen::KeyPair, rcgen::Error> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// The settings of a gRPC server with a new self-signed certificate for `name`. The settings allow TLS 1.2 and 1.3.
 pub fn self_signed(name: &str) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let made = rcgen::generate_simple_self_signed([name.to_owned()]);
-    let made = made.map_err(|error| rustls::Error::General(error.to_string()))?;
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let failed = |error: rcgen::Error| rustls::Error::General(error.to_string());
+    let key = new_key().map_err(failed)?;
+    let made = rcgen::CertificateParams::new([name.to_owned()]).and_then(|params| params.self_signed(&key));
+    let (certificate, key) = (made.map_err(failed)?, PrivatePkcs8KeyDer::from(key.serialize_der()));
     let mut config = ServerConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
-        .with_single_cert(vec![made.cert.into()], key.into())?;
+        .with_single_cert(vec![certificate.into()], key.into())?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }

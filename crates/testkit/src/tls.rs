@@ -21,7 +21,7 @@ impl Default for Authority {
         // OpenSSL takes a certificate for self-signed if the subject equals the issuer's.
         params.distinguished_name.push(DnType::CommonName, "test authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Self(CertifiedIssuer::self_signed(params, cairn_net::tls::new_key().unwrap()).unwrap())
     }
 }
 
@@ -35,7 +35,10 @@ impl Authority {
     /// Like [`Authority::certify`], with a certificate that expires at `end`.
     pub fn certify_until(&self, folder: &Path, hosts: &[&str], end: SystemTime) -> String {
         let names: Vec<String> = hosts.iter().map(ToString::to_string).collect();
-        let (mut params, key) = (CertificateParams::new(names).unwrap(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::new(names).unwrap(),
+            cairn_net::tls::new_key().unwrap(),
+        );
         params.not_after = end.into();
         let ca = write_file(folder, "ca.pem", self.0.pem());
         let cert = write_file(folder, "host.pem", params.signed_by(&key, &self.0).unwrap().pem());

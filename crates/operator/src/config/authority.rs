@@ -29,7 +29,7 @@ pub struct Authority {
 impl Authority {
     /// A CA with a new key.
     pub fn generate() -> anyhow::Result<Self> {
-        let key = KeyPair::generate()?;
+        let key = cairn_net::tls::new_key()?;
         let params = authority_params(&key)?;
         Ok(Self {
             certificate: params.self_signed(&key)?.pem(),

@@ -306,7 +306,7 @@ fn host_files(
     secrets: &Files,
     source: &RouterSource,
 ) -> anyhow::Result<Files> {
-    let key = KeyPair::generate()?;
+    let key = cairn_net::tls::new_key()?;
     let certificate = authority.certify(&cluster.certificate_names(host), &key)?;
     let mut files = Files::from([
         ("install.sh".into(), include_str!("install.sh").to_owned()),

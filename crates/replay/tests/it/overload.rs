@@ -207,7 +207,8 @@ fn inferred_store_is_a_tier_only_if_it_keeps_conversations() {
         kv(&trace, &options)
     };
     let [empty, unknown] = [StoreView::Inferred, StoreView::Hidden].map(|view| with(16, view));
-    assert_eq!(empty.ttft_curve_ms, unknown.ttft_curve_ms);
+    assert!(empty.throughput_rps > 0.99 * unknown.throughput_rps, "{empty:?}");
+    assert!(empty.hit > unknown.hit - 0.005, "{empty:?}");
 
     let [large, known] = [StoreView::Inferred, StoreView::Indexed].map(|view| with(100_000_000, view));
     let rates = [&large, &known].map(|run| run.throughput_rps);

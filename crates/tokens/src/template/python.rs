@@ -4,6 +4,7 @@ use super::json;
 use minijinja::value::{Kwargs, Rest, Tuple, ValueKind, from_args};
 use minijinja::{Environment, Error, ErrorKind, State, Value};
 use minijinja_contrib::pycompat;
+use unicode_properties::{GeneralCategoryGroup as Group, UnicodeGeneralCategory};
 
 /// Adds the functions of Python's Jinja that `minijinja` lacks or implements differently.
 pub(super) fn install(environment: &mut Environment<'static>) {
@@ -92,8 +93,8 @@ fn python_text(value: &Value) -> Option<String> {
             out.push_str(&json::number(value));
         } else {
             for c in format!("{value:?}").chars() {
-                // After a letter, Rust escapes the same characters as Python.
-                if c.is_ascii() || String::from_iter(['a', c]).escape_debug().count() == 2 {
+                // Python escapes the characters of these two groups.
+                if c.is_ascii() || !matches!(c.general_category_group(), Group::Other | Group::Separator) {
                     out.push(c);
                     continue;
                 }
