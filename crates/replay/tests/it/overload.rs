@@ -210,8 +210,8 @@ fn inferred_store_is_a_tier_only_if_it_keeps_conversations() {
     assert!(empty.throughput_rps > 0.99 * unknown.throughput_rps, "{empty:?}");
     assert!(empty.hit > unknown.hit - 0.005, "{empty:?}");
 
-    let [large, known] = [StoreView::Inferred, StoreView::Indexed].map(|view| with(100_000_000, view));
-    let rates = [&large, &known].map(|run| run.throughput_rps);
-    assert!(rates[0] > 0.95 * rates[1], "{rates:?}");
+    let [large, unknown] = [StoreView::Inferred, StoreView::Hidden].map(|view| with(100_000_000, view));
+    let rates = [&large, &unknown].map(|run| run.throughput_rps);
+    assert!(rates[0] > 1.05 * rates[1], "{rates:?}");
     assert!((large.predicted_hit - large.hit).abs() < 0.05, "{large:?}");
 }
