@@ -117,8 +117,8 @@ def test_slots_without_an_agent_are_those_of_all_ranks(today: Testbed, ranks: in
     assert router.status()["workers"][0]["max_num_seqs"] == slots
 
 
-def test_sizes_of_an_unknown_number_of_ranks_set_no_limit(today: Testbed) -> None:
-    engine = TrtLlmEngine()
+def test_slots_of_an_unknown_number_of_ranks_set_no_limit(today: Testbed) -> None:
+    engine = TrtLlmEngine(blocks=100)
     engine.ranks = 0
     client.post(engine.url + CHAT, body(CHAT, "a"))
     assert sizes_of(today.cluster([engine])) == (None, 0)

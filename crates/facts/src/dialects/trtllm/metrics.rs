@@ -98,10 +98,11 @@ fn running_on_all(first: &RankMetrics, ranks: u32) -> u32 {
     first.running.saturating_add(on_another.saturating_mul(ranks - 1))
 }
 
-/// Without the label, the blocks may be those of one rank among several.
+/// Without the label, the blocks may be those of one rank among several. They count all the same, because a working set without a
+/// size lets an ordinary server lose its cache under overload.
 fn read_blocks(rank: &mut RankMetrics, sample: &Sample) {
+    rank.blocks = rank.blocks.max(Some(to_u64(sample.value)));
     if sample.label(RANK).is_some() {
-        rank.blocks = rank.blocks.max(Some(to_u64(sample.value)));
         rank.joined_ranks = 1;
     }
 }
