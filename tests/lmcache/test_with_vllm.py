@@ -28,7 +28,8 @@ def test_engines_load_what_routers_predict(version, start, tmp_path):
     arguments = ("--kv-transfer-config", json.dumps(transfer), "--max-model-len", 4_096)
     engines = [start(Engine(f"engine-{n}", tmp_path, kv_mib=16, arguments=arguments, start_env=environment(version))) for n in (1, 2)]
     fleet.follow([engine.wait() for engine in engines])
-    texts = [complete(engines[number % 2].url, prompt) for number, prompt in enumerate(PROMPTS)]
+    # Only requests through a router get the salt of the revision.
+    texts = [complete(fleet.cluster.router_urls[0], prompt) for prompt in PROMPTS]
 
     def loaded():
         return sum(engine.metric("vllm:external_prefix_cache_hits_total") for engine in engines)
