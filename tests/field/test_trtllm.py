@@ -121,7 +121,7 @@ def test_slots_of_an_unknown_number_of_ranks_set_no_limit(today: Testbed) -> Non
     engine = TrtLlmEngine(blocks=100)
     engine.ranks = 0
     client.post(engine.url + CHAT, body(CHAT, "a"))
-    assert sizes_of(today.cluster([engine])) == (None, 0)
+    assert sizes_of(today.cluster([engine])) == (None, 3_200)
 
 
 def test_load_is_read_where_its_names_were_found(today: Testbed) -> None:
