@@ -398,6 +398,10 @@ impl Mirror {
 }
 
 impl ReportedBlocks for Mirror {
+    fn is_full_report_due(&self) -> bool {
+        self.reports.is_full_report_due()
+    }
+
     fn start_reports(&mut self, holders: &[HolderId], clear: bool) {
         self.reports.start(&mut self.blocks, holders, clear);
     }

@@ -28,6 +28,8 @@ pub(crate) enum NextStep {
 
 /// The blocks whose changes an outbox reports.
 pub(crate) trait ReportedBlocks {
+    /// Whether all blocks must be reported again.
+    fn is_full_report_due(&self) -> bool;
     /// Reports all blocks to a new registration with these holders. `clear` says whether the index may have older blocks.
     fn start_reports(&mut self, holders: &[HolderId], clear: bool);
     /// Reports all blocks again, because the index has other keys than expected.
@@ -139,9 +141,14 @@ impl Outbox {
         let in_window = registration.seq.0 + 1 >= self.first_seq() && registration.seq <= self.last_seq;
         self.sync_state = None;
         self.unsent = 0;
-        // The old connection may still deliver the window, so its numbers can't go to other batches.
         if registration.resumed && is_same && in_window {
+            // The old connection may still deliver the window, so its numbers can't go to a full report.
             self.drop_up_to(registration.seq);
+            if mirror.is_full_report_due() {
+                self.auditable.clear();
+                mirror.start_reports(&registration.holders, true);
+                self.stats.full_repairs += 1;
+            }
         } else {
             self.window.clear();
             self.auditable.clear();

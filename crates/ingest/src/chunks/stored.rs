@@ -309,6 +309,10 @@ impl StoredChunks {
 }
 
 impl ReportedBlocks for StoredChunks {
+    fn is_full_report_due(&self) -> bool {
+        self.must_clear
+    }
+
     fn start_reports(&mut self, holders: &[HolderId], clear: bool) {
         self.holder = holders.first().copied();
         self.start_over(clear);

@@ -116,7 +116,7 @@ impl Reports {
     }
 
     /// Whether all blocks must be reported again.
-    fn is_full_report_due(&self) -> bool {
+    pub(super) fn is_full_report_due(&self) -> bool {
         matches!(self.full_report, FullReport::Due { .. })
     }
 
