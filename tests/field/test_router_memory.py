@@ -25,19 +25,19 @@ def planned_mib(cores: int, tokenizers: int) -> float:
     return 32 + cores + tokenizers * (200 + 16 * encoding_threads) + CACHE_MIB + 1.5 * BODIES_MIB
 
 
-def write_tokenizer(directory: Path, letters: str) -> list[str]:
-    """Writes a byte-level BPE of the size of Qwen 3's. Returns its words."""
+def write_tokenizer(directory: Path, letters: str = LETTERS, entries: int = ENTRIES) -> list[str]:
+    """Writes a byte-level BPE, by default of the size of Qwen 3's. Returns its words."""
     shown = [*range(33, 127), *range(161, 173), *range(174, 256)]
     vocabulary = {chr(code): at for at, code in enumerate([*shown, *range(256, 512 - len(shown))])}
     merges, stems = [], ["\u0120"]
     for stem in stems:
-        for letter in letters[: ENTRIES - len(vocabulary)]:
+        for letter in letters[: entries - len(vocabulary)]:
             vocabulary[stem + letter] = len(vocabulary)
             merges.append(f"{stem} {letter}")
             stems.append(stem + letter)
 
     plain = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
-    added = [{"id": ENTRIES + at, "content": text, "special": True, **plain} for at, text in enumerate(("<|start|>", "<|end|>"))]
+    added = [{"id": entries + at, "content": text, "special": True, **plain} for at, text in enumerate(("<|start|>", "<|end|>"))]
     level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     model = {"type": "BPE", "vocab": vocabulary, "merges": merges}
     tokenizer = {"version": "1.0", "added_tokens": added, "pre_tokenizer": level, "decoder": level, "model": model}
@@ -93,9 +93,37 @@ def test_router_memory_follows_the_formula(start, tmp_path, cores, models, token
     assert peak <= planned_mib(cores, tokenizers)
 
 
-def test_new_words_take_bounded_memory(start, tmp_path):
+def write_tokenizer_of_lines(directory: Path) -> list[str]:
+    """Writes a tokenizer that splits a text only at its lines, as Gemma's does. Returns its words."""
+    # Loading a large one leaves free memory, which would hide the growth.
+    entries = 8_000
+    words = write_tokenizer(directory, entries=entries)
+    file = directory / "tokenizer.json"
+    tokenizer = json.loads(file.read_text())
+    added = tokenizer["added_tokens"]
+    added.append(added[0] | {"id": entries + 2, "content": "\n", "special": False})
+    further = [token["content"] for token in added] + [f"<0x{byte:02X}>" for byte in range(256)]
+    tokenizer["model"]["vocab"] |= {text: entries + at for at, text in enumerate(further)}
+    tokenizer["normalizer"] = {"type": "Replace", "pattern": {"String": " "}, "content": "\u0120"}
+    tokenizer["pre_tokenizer"] = {"type": "Split", "pattern": {"String": " "}, "behavior": "MergedWithPrevious", "invert": False}
+    tokenizer["decoder"] = {"type": "Fuse"}
+    tokenizer["model"]["byte_fallback"] = True
+    file.write_text(json.dumps(tokenizer))
+    return words
+
+
+def new_words(words: list[str], rng: random.Random) -> str:
     """As in base64, nearly each word is new to the encoder's tables."""
-    words, rng, engine = write_tokenizer(tmp_path / "m", LETTERS), random.Random(1), MockEngine("m")
+    return " ".join(map(str.__add__, rng.choices(words, k=5_000), rng.choices(words, k=5_000)))
+
+
+def new_lines(words: list[str], rng: random.Random) -> str:
+    return "\n".join(" ".join(rng.choices(words[:500], k=600)) for _ in range(20))
+
+
+@pytest.mark.parametrize(("write", "text"), [(write_tokenizer, new_words), (write_tokenizer_of_lines, new_lines)], ids=["words", "lines"])
+def test_new_text_takes_bounded_memory(start, tmp_path, write, text):
+    words, rng, engine = write(tmp_path / "m"), random.Random(1), MockEngine("m")
     settings = {
         "listen": "127.0.0.1:0",
         "tokenize_budget_ms": 30_000,
@@ -109,10 +137,11 @@ def test_new_words_take_bounded_memory(start, tmp_path):
     wait_until("the router has the tokenizer", lambda: sum(pool["tokenizer_loaded"] for pool in client.get(status).json()["pools"]))
 
     def send() -> int:
-        prompt = " ".join(map(str.__add__, rng.choices(words, k=5_000), rng.choices(words, k=5_000)))
+        prompt = text(words, rng)
         assert client.post(f"{url}/v1/completions", {"model": "m", "prompt": prompt, "max_tokens": 1}).status == 200
         engine.seen.clear()
         return router.mib()
 
     sizes = [send() for _ in range(400)]
+    assert "reference encoder" not in client.get(status).json()["pools"][0]["tokenizer"]
     assert max(sizes) - sizes[10] <= 48, sizes[::40]
