@@ -359,6 +359,33 @@ fn audit_mismatch_resends_all_blocks() {
 }
 
 #[test]
+fn full_report_leaves_unacknowledged_batches_their_numbers() {
+    let mut rig = Rig::with_defaults();
+    rig.live(0, batch(0, vec![chain(1, 40)]));
+    let source = rig.members[0].source.registration().unwrap().source;
+    let audit = rig.index.audit(source).unwrap();
+    feed(&mut rig, 1, vec![chain(2, 40)]);
+    let under_way = take(&mut rig);
+    let mut wrong = rig::holders_of(&audit);
+    wrong[0].blocks += 1;
+    let outcome = rig.members[0].source.audit(rig.now, audit.seq, &wrong);
+    assert_eq!(outcome, AuditOutcome::Mismatch);
+
+    // The old connection delivers its batch only after the registration.
+    rig.register(0);
+    sources::push(&mut rig.index, under_way[0].clone());
+    let batches = take(&mut rig);
+    assert_eq!(batches[0], under_way[0]);
+    assert!(matches!(batches[1].ops[0], Op::Clear { .. }));
+
+    for batch in &batches {
+        let outcome = sources::push(&mut rig.index, batch.clone());
+        ack(&mut rig, batch, &outcome);
+    }
+    assert_eq!(rig.audit(0), AuditOutcome::Equal);
+}
+
+#[test]
 fn equal_blocks_with_two_hashes_cause_one_mismatch() {
     // Events of older vLLM versions lack the cache salt, so equal prompts with two salts differ only in their hashes.
     let mut rig = Rig::with_defaults();
