@@ -2,6 +2,7 @@
 
 import client
 import pytest
+from client_names import key_of, tenants
 from mock_engine import MockEngine, Reply, sglang, vllm_metrics
 from other_router import OtherRouter
 from testbed import Router, Testbed
@@ -9,6 +10,10 @@ from testkit import wait_until
 
 BODY = {"model": "m", "prompt": "hello", "input": "hello", "max_tokens": 1}
 EMBEDDINGS = "/v1/embeddings"
+# vLLM ignores the salt at this path.
+SPEECH = "/v1/audio/speech"
+MOONCAKE = "# TYPE vllm:mooncake_store_operation_total counter\n"
+LMCACHE = "lmcache:num_hit_tokens_total 0.0\n"
 
 
 def vllm(metrics: str = "", path: str = "/models/m", adapters: dict[str, str] | None = None) -> MockEngine:
@@ -18,6 +23,7 @@ def vllm(metrics: str = "", path: str = "/models/m", adapters: dict[str, str] | 
     routes = {
         "/metrics": lambda _: Reply(200, page, {"content-type": "text/plain"}),
         "/v1/models": lambda _: Reply(200, {"data": cards}),
+        SPEECH: lambda _: Reply(200, {}),
     }
     return MockEngine("m", *(adapters or ()), routes=routes)
 
@@ -55,10 +61,73 @@ def test_store_that_an_engine_shows_keeps_paths_apart(today: Testbed, family: st
     """vLLM's keys have only the end of the path. Its metric has no sample before the first operation."""
 
     def salt(path: str) -> str | None:
-        mock = vllm("# TYPE vllm:mooncake_store_operation_total counter\n", path) if family == "vllm" else with_mooncake(model_path=path)
+        mock = vllm(MOONCAKE, path) if family == "vllm" else with_mooncake(model_path=path)
         return salt_at(mock, today.cluster([mock], [{"events": "off"}]) if has_agent else today.router([mock]))
 
     assert len({salt("/old/m"), salt("/new/m"), None}) == 3
+
+
+def test_new_path_gets_its_salt_while_the_agent_is_down(today: Testbed) -> None:
+    mock, renewed, index = vllm(MOONCAKE, "/old/m"), vllm(MOONCAKE, "/new/m"), today.index()
+    expected = salt_at(renewed, today.cluster([renewed], [{"events": "off"}]))
+    agent = today.agent(index, [{"url": mock.url, "events": "off"}])
+    router = today.router_of(index, [mock])
+    before = salt_at(mock, router)
+    agent.kill()
+
+    mock.routes["/health"] = lambda _: Reply(503)
+    wait_until("the router finds the engine down", lambda: not router.reaches([mock]))
+    mock.routes["/v1/models"] = renewed.routes["/v1/models"]
+    mock.routes["/health"] = lambda _: Reply(200)
+    router.wait_for([mock])
+    assert salt_at(mock, router) == expected != before
+
+
+@pytest.mark.parametrize("has_agent", [True, False])
+def test_new_version_of_the_weights_gets_a_new_salt(today: Testbed, has_agent: bool) -> None:
+    mock, index = vllm(MOONCAKE), today.index()
+    mock.routes["/weight_info"] = lambda _: Reply(200, {"weight_version": "1"})
+    agent = today.agent(index, [{"url": mock.url, "events": "off"}]) if has_agent else None
+    router = today.router_of(index, [mock]) if agent else today.router([mock])
+    before = salt_at(mock, router)
+    if agent:
+        agent.kill()
+
+    mock.routes["/weight_info"] = lambda _: Reply(200, {"weight_version": "2"})
+    wait_until("the salt changes", lambda: salt_at(mock, router) not in (before, None))
+
+
+def test_engine_that_is_too_busy_to_show_its_cache_gets_no_tenant(today: Testbed) -> None:
+    mock = vllm(LMCACHE)
+    page, mock.routes["/metrics"] = mock.routes["/metrics"], lambda _: Reply(503)
+    router = today.router([mock], tenant=tenants(today.folder), queue={"wait_for_engine_ms": 0})
+    assert code(router.complete(BODY, key_of("a"))) == "no_engine"
+    mock.routes["/metrics"] = page
+    wait_until("the router knows the cache", lambda: code(router.complete(BODY, key_of("a"))) == "salt_ignored")
+    assert not mock.completions()
+
+
+def test_settings_of_a_busy_engine_are_read_with_the_next_check(today: Testbed) -> None:
+    mock = with_mooncake()
+    info, mock.routes["/server_info"] = mock.routes["/server_info"], lambda _: Reply(503)
+    router = today.router([mock], health_check_interval_ms=1_000)
+    mock.routes["/server_info"] = info
+    wait_until("requests get a salt", lambda: salt_at(mock, router))
+    # The next regular reading comes only after 30 checks.
+    assert 0 < sum(request.path == "/ping" for request in mock.seen) < 20
+
+
+def test_declared_store_counts_like_one_that_the_engine_shows(today: Testbed) -> None:
+    mocks = [vllm(path="/old/m"), vllm(path="/new/m"), vllm(path="/new/m")]
+    router = today.cluster(mocks, [{"events": "off", "unindexed_store": has_store} for has_store in (True, True, False)])
+    while not all(mock.completions() for mock in mocks):
+        sent = sum(len(mock.completions()) for mock in mocks)
+        assert sent < 200 and router.complete(BODY | {"prompt": str(sent)}).status == 200
+    old, new, without_store = (mock.completions()[-1].json().get("cache_salt") for mock in mocks)
+    assert old and new and old != new == without_store
+
+    both = today.cluster(mocks[:2], [{"events": "off", "unindexed_store": True}] * 2)
+    assert code(client.post(both.url + SPEECH, BODY)) == "salt_ignored"
 
 
 def test_adapters_and_clients_have_their_own_keys_in_a_store(today: Testbed) -> None:
@@ -70,7 +139,7 @@ def test_adapters_and_clients_have_their_own_keys_in_a_store(today: Testbed) -> 
 
 
 def test_cache_that_ignores_adapters_gets_no_adapter(today: Testbed) -> None:
-    router = today.router([vllm("lmcache:num_hit_tokens_total 0.0\n", adapters={"x": "/x"})])
+    router = today.router([vllm(LMCACHE, adapters={"x": "/x"})])
     assert code(router.complete(BODY | {"model": "x"})) == "salt_ignored"
     assert router.complete(BODY).status == 200
 
@@ -93,6 +162,15 @@ def test_passed_requests_share_no_salt_between_revisions(today: Testbed, engine,
     router = today.cluster([engine(), engine()], sections, policy="pass-through", pass_through_url=other.url)
     salts = {salt_at(other, router) for _ in range(3)}
     assert None not in salts and len(salts) == (1 if second == "a" else 3)
+
+
+@pytest.mark.parametrize(("first", "path", "count"), [(MOONCAKE, "/old/m", 3), ("", "/old/m", 3), (MOONCAKE, "/new/m", 1)])
+def test_passed_requests_share_no_salt_between_pools(today: Testbed, first: str, path: str, count: int) -> None:
+    other = OtherRouter(lambda _: Reply(200, {"choices": []}))
+    sections = [{"events": "off", "pool": name} for name in ("blue", "green")]
+    router = today.cluster([vllm(first, path), vllm(MOONCAKE, "/new/m")], sections, policy="pass-through", pass_through_url=other.url)
+    salts = {salt_at(other, router) for _ in range(3)}
+    assert None not in salts and len(salts) == count
 
 
 def test_unreadable_request_is_not_passed_without_its_salt(today: Testbed) -> None:

@@ -93,7 +93,8 @@ pub(crate) fn lacks_route<A: Api>(error: &ReadError<A::Error>) -> bool {
 
 /// Whether the engine is busy or unavailable, so that the failure says nothing about the route. vLLM answers 503 while
 /// changing ranks.
-pub(crate) fn is_unanswered<A: Api>(error: &ReadError<A::Error>) -> bool {
+#[must_use]
+pub fn is_unanswered<A: Api>(error: &ReadError<A::Error>) -> bool {
     matches!(error, ReadError::Request(error) if is_unavailable::<A>(error))
 }
 

@@ -68,8 +68,6 @@ pub struct Routes {
     pub settings_need_metrics: bool,
     /// Reports the [`crate::Present`].
     pub(crate) present: Option<Route>,
-    /// Whether that route matters also for an engine that exchanges no KV blocks, because it has the role and the model's path.
-    pub present_has_role: bool,
     /// Returns the token ids of a `prompt`.
     pub tokenize: &'static str,
     /// `None` if no route returns the token ids of a chat.

@@ -40,7 +40,7 @@ mod stepping;
 mod tasks;
 
 pub use activity::{Activity, NIM_HEALTH_PATH};
-pub use api::{Api, Effort, ReadError, Route, is_absent};
+pub use api::{Api, Effort, ReadError, Route, is_absent, is_unanswered};
 pub use cache::CacheFacts;
 pub use chat_settings::{ChatSettings, ReasoningParser};
 pub use connectors::Connectors;

@@ -33,19 +33,19 @@ impl Revision {
         chosen.collect::<Vec<_>>().join(" ")
     }
 
-    /// The text of a revision after the engine has loaded other weights. A revision that is only a name stays
-    /// unchanged.
+    /// The text of a revision after the engine has loaded other weights. Without a version of the `weights`, that of the text stays.
+    /// A revision that is only a name stays unchanged.
     #[must_use]
-    pub fn with_weights(text: &str, model: &str, weights: String) -> String {
-        let model = model.trim_end_matches('/').to_owned();
+    pub fn with_weights(text: &str, model: &str, weights: Option<String>) -> String {
+        let keeps_weights = weights.is_none();
         let new = Self {
-            model,
-            weights,
+            model: model.trim_end_matches('/').to_owned(),
+            weights: weights.unwrap_or_default(),
             ..Self::default()
         }
         .to_string();
-        let parts = text.split(", ").filter(|part| !part.starts_with("weights "));
-        parts
+        text.split(", ")
+            .filter(|part| keeps_weights || !part.starts_with("weights "))
             .map(|part| if part.starts_with("model ") { &*new } else { part })
             .collect::<Vec<_>>()
             .join(", ")

@@ -183,7 +183,8 @@ fn update_routing(
         {
             worker.engine.check_now();
         }
-        if !worker.engine.exchanges_kv.swap(pool.exchanges_kv(), Ordering::Relaxed) && pool.exchanges_kv() {
+        let exchanges_kv = pool.exchanges_kv() || worker.salting.own.is_some();
+        if !worker.engine.exchanges_kv.swap(exchanges_kv, Ordering::Relaxed) && exchanges_kv {
             worker.engine.check_now();
         }
         // A request or a load report may have changed these while the rebuild waited for the lock.

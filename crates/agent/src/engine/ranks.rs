@@ -236,7 +236,7 @@ impl Ranks {
         // Only an engine that reports its storage backend shows that it has none. A revision has a name if weights can change under
         // one path, which is when an unseen store gives wrong answers.
         let may_hide_store = cache.has_directory.is_none() && !has_directory && !facts.revision.name.is_empty();
-        caching.may_have_store = may_hide_store || self.engine_context.follows_stores || self.config.unindexed_store;
+        caching.may_have_store = may_hide_store || self.engine_context.follows_stores;
         caching
     }
 

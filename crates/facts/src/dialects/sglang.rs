@@ -36,7 +36,6 @@ pub(super) const DIALECT: Dialect = Dialect {
         metrics: METRICS,
         settings_need_metrics: false,
         present: Some(MODEL_INFO),
-        present_has_role: true,
         tokenize: "/tokenize",
         tokenize_chat: Some(ChatRoute::Tokenize),
         abort: Some(AbortRoute {

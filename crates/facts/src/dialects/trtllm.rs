@@ -28,7 +28,6 @@ pub(super) const DIALECT: Dialect = Dialect {
         metrics: Route::new("/prometheus/metrics", Effort::Large),
         settings_need_metrics: false,
         present: None,
-        present_has_role: false,
         tokenize: "/_internal/tokenize",
         tokenize_chat: None,
         abort: None,

@@ -36,7 +36,6 @@ pub(super) const DIALECT: Dialect = Dialect {
         metrics: METRICS,
         settings_need_metrics: true,
         present: Some(WEIGHT_INFO),
-        present_has_role: false,
         tokenize: "/tokenize",
         tokenize_chat: Some(ChatRoute::Render),
         abort: Some(AbortRoute {

@@ -50,3 +50,18 @@ fn revision_changes_nothing_else_and_differs_if_a_part_does() {
         assert_eq!(*seen.entry(text).or_insert(revision.clone()), revision);
     }
 }
+
+#[test]
+fn new_path_keeps_the_version_unless_another_is_known() {
+    let text = "vllm 0.36.0, model /old, weights 1, name a";
+    for (weights, expected) in [
+        (None, "vllm 0.36.0, model /new, weights 1, name a"),
+        (Some("2"), "vllm 0.36.0, model /new, weights 2, name a"),
+        (Some(""), "vllm 0.36.0, model /new, name a"),
+    ] {
+        assert_eq!(
+            Revision::with_weights(text, "/new/", weights.map(str::to_owned)),
+            expected
+        );
+    }
+}

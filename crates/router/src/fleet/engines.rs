@@ -109,8 +109,10 @@ pub(crate) struct Engine {
     agent_counts_tokens: AtomicBool,
     failed_checks: AtomicU32,
     pub pause: Pause,
-    /// Whether KV blocks move between this engine and others. The weights are then read with each check.
+    /// Whether KV blocks move between this engine and others, or a store. The weights are then read with each check.
     pub exchanges_kv: AtomicBool,
+    /// Whether the engine was too busy for the latest reading of its settings.
+    awaits_settings: AtomicBool,
     /// How the engine hands over the blocks of a prefill.
     pub transfers: Transfers,
     /// Whether the engine was alive after the latest abort.
@@ -197,6 +199,7 @@ impl Engine {
             failed_checks: AtomicU32::new(0),
             pause: Pause::default(),
             exchanges_kv: AtomicBool::new(false),
+            awaits_settings: AtomicBool::new(false),
             transfers: Transfers::default(),
             survival: Fresh::default(),
             read: Mutex::new(None),
@@ -390,6 +393,16 @@ impl Engine {
     pub(crate) fn set_settings(&self, settings: Settings) -> bool {
         let settings = Arc::new(settings);
         self.settings.lock().replace(settings.clone()) != Some(settings)
+    }
+
+    /// Whether the settings have to be read again, because the engine was too busy.
+    pub(crate) fn awaits_settings(&self) -> bool {
+        self.awaits_settings.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether that is a change.
+    pub(crate) fn set_awaits_settings(&self, awaits: bool) -> bool {
+        self.awaits_settings.swap(awaits, Ordering::Relaxed) != awaits
     }
 
     /// Longest prompt plus output in tokens. A router without the engine's key gets the limit from the agent.

@@ -131,8 +131,9 @@ async fn check_server(
         }
         let run_due = may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS));
         let sizes_due = passed && times.is_training && round.is_multiple_of(MODELS_EVERY_CHECKS);
+        let settings_due = run_due || sizes_due || (passed && engine.awaits_settings());
         let changes = tokio::join!(async { run_due && read_fingerprint(engine, upstream).await }, async {
-            (run_due || sizes_due) && read_settings(engine, upstream, times.is_training).await
+            settings_due && read_settings(engine, upstream, times.is_training).await
         },);
         has_changed |= changes.0 || changes.1;
         has_changed |= passed && engine.pause.set(seen);

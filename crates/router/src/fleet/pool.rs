@@ -137,7 +137,7 @@ impl Pool {
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
         revisions::assign(&mut self.workers, !self.stores.is_empty());
-        own_salts::assign(&self.name, &mut self.workers, &self.stores);
+        own_salts::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
         unindexed_stores::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {

@@ -1,9 +1,8 @@
 //! Reads the properties of an engine's current run: names, adapters, limits, and tokenization.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cairn_facts::{CacheFacts, EngineMetrics, Models, Present, ReadError, Settings, dialect};
+use cairn_facts::{CacheFacts, EngineMetrics, Models, Present, ReadError, Settings, dialect, is_unanswered};
 use http::StatusCode;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -50,11 +49,8 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     if let Some(known) = models.owner {
         engine.set_named_type(known);
     }
-    let mut present = Present::default();
-    if engine.dialect().routes.present_has_role || engine.exchanges_kv.load(Ordering::Relaxed) {
-        let read = Present::read(&api, engine.engine_type()).await;
-        present = read.unwrap_or_else(|_| engine.served().unwrap_or_default().present.clone());
-    }
+    let present = Present::read(&api, engine.engine_type()).await;
+    let present = present.unwrap_or_else(|_| engine.served().unwrap_or_default().present.clone());
     let adapters = models.adapters.into_iter().map(|adapter| {
         let path = adapter.path;
         (adapter.name, Loaded { path, since_ms: 0 })
@@ -79,8 +75,12 @@ pub(crate) async fn read_fingerprint(engine: &Engine, upstream: &Upstream) -> bo
 
 /// Reads the settings in the same way. `needs_sizes`: no agent reports the engine's ranks, slots and cache.
 pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> bool {
-    let Some(mut settings) = settings(engine, upstream, needs_sizes).await else {
-        return false;
+    let read = settings(engine, upstream, needs_sizes)
+        .await
+        .inspect_err(|error| tracing::debug!(engine = engine.url, %error, "the engine doesn't report its settings"));
+    let has_changed = engine.set_awaits_settings(read.as_ref().is_err_and(is_unanswered::<EngineApi<'_>>));
+    let Ok(mut settings) = read else {
+        return has_changed;
     };
     // An engine that is registered as another type obeys the salt like the family that it names.
     if let Some(named) = engine.served().and_then(|served| served.owner)
@@ -93,38 +93,40 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
             Err(_) => engine.settings().is_some_and(|before| before.model_obeys_salt),
         };
     }
-    engine.set_settings(settings)
+    engine.set_settings(settings) || has_changed
 }
 
-pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {
+pub(crate) async fn settings(
+    engine: &Engine,
+    upstream: &Upstream,
+    needs_sizes: bool,
+) -> Result<Settings, ReadError<RouteError>> {
     let (api, engine_type) = (EngineApi::new(engine, upstream, TIMEOUT), engine.engine_type());
     let metrics = match engine.dialect().routes.settings_need_metrics {
         // TensorRT-LLM shows its ranks only there.
         false if needs_sizes => EngineMetrics::read(&api, engine_type).await.ok().flatten(),
         false => None,
-        true if needs_sizes => EngineMetrics::read(&api, engine_type).await.ok()?,
-        true if engine.is_registered() => return Settings::read_version(&api).await.ok(),
+        true if needs_sizes => (EngineMetrics::read(&api, engine_type).await).map_err(ReadError::Request)?,
+        true if engine.is_registered() => return Settings::read_version(&api).await,
         true => return version_and_reuse(engine, &api).await,
     };
     let before = engine.settings();
-    Settings::read(&api, engine_type, metrics.as_ref(), before.as_deref())
-        .await
-        .inspect_err(|error| tracing::debug!(engine = engine.url, %error, "the engine doesn't report its settings"))
-        .ok()
+    Settings::read(&api, engine_type, metrics.as_ref(), before.as_deref()).await
 }
 
 /// What salts depend on, of an engine without an agent.
-async fn version_and_reuse(engine: &Engine, api: &EngineApi<'_>) -> Option<Settings> {
+async fn version_and_reuse(engine: &Engine, api: &EngineApi<'_>) -> Result<Settings, ReadError<RouteError>> {
     let (settings, page) = tokio::join!(
         Settings::read_version(api),
         EngineMetrics::read(api, engine.engine_type())
     );
-    let mut settings = settings.ok()?;
-    settings.cache = match page {
+    let mut settings = settings?;
+    settings.cache = match page.map_err(ReadError::Request) {
         Ok(page) => CacheFacts::of_reuse(&page.unwrap_or_default()),
+        Err(error) if is_unanswered::<EngineApi<'_>>(&error) => return Err(error),
         Err(_) => engine.settings().unwrap_or_default().cache.clone(),
     };
-    Some(settings)
+    Ok(settings)
 }
 
 /// A hash of the token ids that the engine makes of a text, a chat and a chat with tools. 0 if the engine tokenizes

@@ -16,15 +16,13 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    /// Agents notice new weights seconds later than routers, and each at another time.
+    /// Agents notice new weights seconds later than routers, and each at another time. An agent or the index may also be down.
     pub(super) fn present(registered: &str, engine: &Engine) -> Self {
         let updated = engine.served().zip(engine.settings()).and_then(|(served, settings)| {
-            let weights = settings.weights(Some(served.present.weights.as_deref()?));
-            Some(cairn_index::Revision::with_weights(
-                registered,
-                served.root.as_deref()?,
-                weights,
-            ))
+            let present = settings.complete(&served.present);
+            let model = present.model_path.as_ref().or(served.root.as_ref())?;
+            let weights = present.weights.map(|version| settings.weights(Some(&version)));
+            Some(cairn_index::Revision::with_weights(registered, model, weights))
         });
         Self::new(updated.as_deref().unwrap_or(registered))
     }

@@ -10,6 +10,7 @@ use crate::api::Endpoint;
 use crate::config::IgnoredSalt;
 use crate::error::ApiError;
 use crate::fleet::pool::{Doubt, Pool, Worker};
+use crate::fleet::target::Target;
 
 /// What a request needs of the engines' salts.
 #[derive(Clone, Copy, Default)]
@@ -87,15 +88,23 @@ impl SaltNeed {
         pool.salted_paths.has(self.path?).then(|| self.mixed(salt, own))
     }
 
-    /// The same for another router, which may choose any worker. If the workers need different salts, no two requests
-    /// may share blocks.
-    pub(crate) fn for_any(self, pool: &Pool, salt: &str) -> Option<String> {
-        if pool.salt.is_some() || !pool.has_own_salts() {
-            return self.for_all(pool, salt);
+    /// The same for another router, which may choose any worker of the target's pools. If the workers need different salts, no two
+    /// requests may share blocks.
+    pub(crate) fn for_any(self, target: &Target<'_>, salt: &str) -> Option<String> {
+        if !target.pools().any(|pool| pool.has_own_salts()) {
+            return None;
         }
-        pool.salted_paths
-            .has(self.path?)
-            .then(|| self.mixed(salt, rand::random()))
+
+        let first = target.pool;
+        let revision = first.workers.first().map(Worker::revision_id);
+        let mut others = target.others.iter().flat_map(|pool| &pool.workers);
+        let common = match first.salt {
+            Some(salt) if others.all(|worker| Some(worker.revision_id()) == revision) => salt,
+            Some(_) | None => rand::random(),
+        };
+        let path = self.path?;
+        let is_obeyed = target.pools().any(|pool| pool.salted_paths.has(path));
+        is_obeyed.then(|| self.mixed(salt, common))
     }
 
     /// Engines limit the length and the characters of a salt.

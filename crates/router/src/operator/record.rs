@@ -108,7 +108,9 @@ async fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiEr
     let reads: Vec<_> = without_size
         .take(ENGINES_READ_MAX)
         .map(|worker| async move {
-            let settings = properties::settings(&worker.engine, &operator.upstream, true).await?;
+            let settings = properties::settings(&worker.engine, &operator.upstream, true)
+                .await
+                .ok()?;
             Some((worker.engine.tag, settings))
         })
         .collect();

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::salting::{Doubt, Salting};
 use super::worker::Worker;
+use crate::fleet::directories::Directories;
 use crate::fleet::engines::Health;
 use crate::fleet::stores::Store;
 
@@ -16,10 +17,12 @@ use crate::fleet::stores::Store;
 enum StoreId {
     Shown(u64),
     Registered(WorkerId),
+    /// The store of all engines with the setting `unindexed_store`.
+    Declared,
 }
 
 /// Sets the salting of the workers of `pool`.
-pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store]) {
+pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], directories: &Directories) {
     let mut weights_by_store: HashMap<StoreId, HashSet<Vec<&str>>> = HashMap::new();
     // A gateway sends one body to a prefill and a decode engine, so all workers of a revision get the salt if one needs it.
     let mut stored_revisions = HashSet::new();
@@ -49,7 +52,9 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store]) {
         salting.meets_other_weights |= stores_of(worker, stores).any(is_shared);
         let is_wanted =
             stored_revisions.contains(&worker.revision_id()) && gains_by_salt(worker, salting.doubt, stores);
-        if salting.own.is_none() && is_wanted {
+        // An agent chooses the salt for a directory, but only for the weights that it has seen.
+        let has_files = salting.own.is_some() || directories.of_worker(worker.id).next().is_some();
+        if (salting.own.is_none() && is_wanted) || (has_files && has_other_weights(worker)) {
             let revision = worker.revision.as_ref().map_or("", |revision| &revision.text);
             // Stored blocks keep their names only while this formula stays. Agents have the same one for directories.
             salting.own = Some(xxh3_64(format!("{pool}\0{revision}").as_bytes()));
@@ -59,6 +64,12 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store]) {
     for (worker, salting) in workers.iter_mut().zip(all) {
         worker.salting = salting;
     }
+}
+
+/// Whether the engine has loaded other weights than its agent has registered.
+fn has_other_weights(worker: &Worker) -> bool {
+    let registered = worker.spec.description.revision.as_deref();
+    (registered.zip(worker.revision.as_ref())).is_some_and(|(registered, present)| registered != &*present.text)
 }
 
 /// A cache that ignores the salt has its blocks under unsalted keys. With a salt, routers wouldn't find them.
@@ -74,8 +85,11 @@ fn gains_by_salt(worker: &Worker, doubt: Option<Doubt>, stores: &[Store]) -> boo
 
 fn stores_of<'a>(worker: &'a Worker, stores: &'a [Store]) -> impl Iterator<Item = StoreId> + 'a {
     let registered = stores.iter().filter(|store| store.is_read_on(&worker.spec.host));
-    let shown = worker.spec.description.caching.store.map(StoreId::Shown);
-    registered.map(|store| StoreId::Registered(store.id)).chain(shown)
+    let description = &worker.spec.description;
+    let shown = description.caching.store.map(StoreId::Shown);
+    let declared = description.has_unindexed_store.then_some(StoreId::Declared);
+    let registered = registered.map(|store| StoreId::Registered(store.id));
+    registered.chain(shown).chain(declared)
 }
 
 /// A worker's salting, as far as it doesn't depend on the other workers.
@@ -106,9 +120,10 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
     let is_unsalted = |store: &Store| store.ignores_salt && store.is_read_on(&worker.spec.host);
     let lacks_type = worker.source.is_empty() && worker.engine.served().is_none();
     let lacks_release = settings.is_none() && (version.is_none() || dialect(engine_type).salt.depend_on_model());
+    let may_answer_later = worker.engine.health() != Health::Healthy || worker.engine.awaits_settings();
     let doubt = if description.caching.ignores_salt || shown.ignores_salt || stores.iter().any(is_unsalted) {
         Some(Doubt::Connector)
-    } else if is_known && (lacks_type || lacks_release) && worker.engine.health() != Health::Healthy {
+    } else if is_known && (lacks_type || lacks_release) && may_answer_later {
         Some(Doubt::Unread)
     } else if !is_known || lacks_type {
         Some(Doubt::UnknownServer)

@@ -48,12 +48,20 @@ pub(super) struct Known<'a> {
     pub pool: &'a Pool,
 }
 
+/// The salt of a known request.
+#[derive(Default)]
+pub(super) struct PassedSalt {
+    pub need: SaltNeed,
+    /// What replaces the request's salt if the engines have a store.
+    pub of_revision: Option<String>,
+}
+
 /// The request, and whether the usage event must be removed from the response. The trace context is a child of `span`.
 pub(super) fn build(
     preparer: &Preparer,
     head: &RequestHead,
     held: &HeldBody,
-    known: Option<(Known<'_>, SaltNeed)>,
+    known: Option<(Known<'_>, PassedSalt)>,
     exchange: &Exchange,
     router: &OtherRouter,
     span: &tracing::Span,
@@ -70,7 +78,7 @@ pub(super) fn build(
         let context = cairn_telemetry::propagation::outgoing(span, exchange.trace);
         cairn_telemetry::propagation::inject(&mut request.set, context);
     }
-    let Some((Known { body, parsed, pool }, need)) = known else {
+    let Some((Known { body, parsed, pool }, PassedSalt { need, of_revision })) = known else {
         own_unknown_names(preparer, head, &mut request)?;
         return Ok((request, false));
     };
@@ -91,7 +99,7 @@ pub(super) fn build(
         && parsed.endpoint.api().stream == StreamFormat::Chunks
         && engines().all(|engine| engine.edits.allows(Edit::Usage.at(parsed.endpoint)));
     let members = body.members();
-    let salt = need.for_any(pool, &parsed.salt).or_else(|| parsed.tenants_salt());
+    let salt = of_revision.or_else(|| parsed.tenants_salt());
     if members.is_empty() || !(needs_usage || salt.is_some()) {
         return Ok((request, false));
     }

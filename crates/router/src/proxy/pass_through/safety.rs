@@ -1,6 +1,6 @@
 //! Keeps a request from the other router if any engine that it may choose could answer wrongly, or share the cached prompt.
 
-use super::request::{Known, may_reach_an_engine};
+use super::request::{Known, PassedSalt, may_reach_an_engine};
 use crate::api::Endpoint;
 use crate::body::{ScannedBody, form};
 use crate::config::{IgnoredSalt, PoolConfig};
@@ -12,25 +12,26 @@ use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::salt_need::has_salt;
 use crate::pipeline::prepare::{Preparer, RequestHead, scan};
 
-/// Returns what the request needs of salts.
+/// Returns the salt that the request needs.
 pub(super) fn check(
     preparer: &Preparer,
     fleet: &Fleet,
     head: &RequestHead,
     known: Known<'_>,
-) -> Result<SaltNeed, ApiError> {
+) -> Result<PassedSalt, ApiError> {
     let Known { body, parsed, pool } = known;
     // A pool without engines has no target.
     let target = parsed.target(fleet).ok();
     let Some(target) = target.or_else(|| fleet.pool(&pool.name).map(Target::base)) else {
-        return Ok(SaltNeed::default());
+        return Ok(PassedSalt::default());
     };
     if let Some(adapter) = parsed.adapter(&target) {
         adapter_versions::check(target.pools().map(AsRef::as_ref), adapter, false)?;
     }
     let need = preparer.salt_need(fleet, &target, head, body, parsed)?;
     target.pools().try_for_each(|pool| need.check_all(pool))?;
-    Ok(need)
+    let of_revision = need.for_any(&target, &parsed.salt);
+    Ok(PassedSalt { need, of_revision })
 }
 
 /// A request gets no salt if only the other router can read its model, its path or its body. It may reach any server.
