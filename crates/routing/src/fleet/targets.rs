@@ -16,7 +16,7 @@ impl WorkerState {
     /// The slack that a request of this class must respect on the worker.
     pub(crate) fn slack_budget(&self, class: i32, slot: Slot, ledger: &Ledger) -> SlackBudget {
         let mut slack_budget = SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds);
-        slack_budget.is_paused = ledger.is_paused(slot, class);
+        slack_budget.pause = ledger.pause(slot, class);
         slack_budget
     }
 

@@ -1,5 +1,6 @@
 //! The SLOs that a request must respect on a worker: the SLOs of the same and of higher priority classes (ADR 26).
 
+use super::stall_debt::Pause;
 use crate::model::slack::{Harm, Slack};
 use crate::units::Sequences;
 use crate::{Load, Micros, Speeds};
@@ -24,7 +25,7 @@ pub(crate) struct SlackBudget {
     /// The tightest SLO of higher classes that run on the worker, or are expected there.
     pace: Option<Micros>,
     /// Whether the class [owes](super::stall_debt) time without prefills to higher classes that have no TPOT SLO.
-    pub(crate) is_paused: bool,
+    pub(crate) pause: Pause,
 }
 
 /// The misses that a delay counts as, by [`Slack::late`].

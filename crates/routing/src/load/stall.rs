@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::speeds::time_us;
 use crate::{Load, Speeds};
 
+/// A stall is shared if at least this part of it overlaps with the prefills of other ranks.
+const SHARED_MIN: f64 = 0.25;
+
 /// The prefill that a rank could do in parallel with the rest of the DP group, without lengthening or adding steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ParallelPrefill {
@@ -42,5 +45,14 @@ impl DecodeStall {
             most => (work.saturating_mul(most) / tokens.max(most)).min(self.beside.work.into()),
         };
         time_us(work - beside, self.prefill_ns_per_token).saturating_add(time_us(tokens, self.expert_ns_per_token))
+    }
+
+    /// Whether the prefills of other ranks hide a notable part of this prefill's stall.
+    pub(crate) fn is_shared(&self, work: u64, tokens: u64) -> bool {
+        let alone = Self {
+            beside: ParallelPrefill::default(),
+            ..*self
+        };
+        self.us(work, tokens) as f64 <= (1.0 - SHARED_MIN) * alone.us(work, tokens) as f64
     }
 }

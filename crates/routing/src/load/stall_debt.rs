@@ -1,16 +1,34 @@
 //! The time without prefills that a priority class owes the responses of higher classes that have no TPOT SLO (ADR 26).
 //!
 //! The debt is a token bucket. Each second of the class's prefills adds a second, and each second without any prefill pays one back. So the
-//! class gets half of the time that other prefills leave, and its prefills about double the TPOT of the higher classes.
+//! class gets half of the time that other prefills leave, and its prefills about double the TPOT of the higher classes. A class whose
+//! TTFT SLO is at stake gets more.
 
 use super::meter::Reading;
-use crate::Speeds;
 use crate::units::PrefillSize;
+use crate::{Micros, Speeds};
 
 /// A class that has left time unused may compute this much longer. Otherwise, even the requests of a light class would often wait.
 const CREDIT_US: f64 = 300_000.0;
 /// A prompt that waits for a slot or for memory stalls nobody meanwhile. It counts with at most this multiple of its estimated time.
 const HELD_UP_FACTOR: f64 = 4.0;
+/// A prompt is urgent if its first token takes this share of its TTFT SLO. The rest of the SLO is for a further pause and a burst.
+const URGENT_FROM: f64 = 0.3;
+/// Urgent prompts count with this share of their time. So their class gets at most four fifths of the time that other prefills leave.
+const URGENT_PRICE: f64 = 0.25;
+
+/// Up to this debt, a prompt may join the prefills of other ranks. Each such prompt prolongs the stall, so more could follow without end.
+const JOINING_DEBT_MAX_US: f64 = 1_000_000.0;
+
+/// Which prefills of a class have to wait for its debt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pause {
+    #[default]
+    None,
+    /// All but those that share a stall with other ranks of a DP group.
+    NewStalls,
+    All,
+}
 
 /// The debt of one class on one worker or DP group.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +39,8 @@ pub(crate) struct StallDebt {
     owed_us: f64,
     /// The prompt tokens of the class that were waiting from that time on.
     tokens: f64,
+    /// Whether any of those prompts is urgent.
+    is_urgent: bool,
 }
 
 /// The prefills of a worker or DP group at one moment.
@@ -40,6 +60,16 @@ pub(crate) struct ChargedPrompt {
     pub(crate) is_hidden: bool,
     /// The routers that send such prompts. A router doesn't know the classes of the others' prefills, and assumes that each sends as much.
     pub(crate) routers: u64,
+    /// The expected TTFT with the wait in the queue, and the request's SLO for it.
+    pub(crate) ttft: Micros,
+    pub(crate) ttft_slo: Option<Micros>,
+}
+
+impl ChargedPrompt {
+    /// Whether further pauses would put the TTFT SLO of such prompts at stake.
+    fn is_urgent(&self) -> bool {
+        (self.ttft_slo).is_some_and(|slo| self.ttft.0 as f64 >= URGENT_FROM * slo.0 as f64)
+    }
 }
 
 impl StallDebt {
@@ -49,18 +79,26 @@ impl StallDebt {
             from: reading,
             owed_us: -CREDIT_US,
             tokens: 0.0,
+            is_urgent: false,
         }
     }
 
-    /// Whether the class has to pause.
-    pub(crate) fn is_owed(&self, progress: &PrefillProgress<'_>) -> bool {
-        self.at(progress).owed_us > 0.0
+    pub(crate) fn pause(&self, progress: &PrefillProgress<'_>) -> Pause {
+        let owed_us = self.at(progress).owed_us;
+        if owed_us > JOINING_DEBT_MAX_US {
+            Pause::All
+        } else if owed_us > 0.0 {
+            Pause::NewStalls
+        } else {
+            Pause::None
+        }
     }
 
     /// Adds a prompt that is about to be sent. Its time counts while the worker computes it, so the ranks of a group can begin together.
-    pub(crate) fn add(&mut self, progress: &PrefillProgress<'_>, tokens: u64) {
+    pub(crate) fn add(&mut self, progress: &PrefillProgress<'_>, prompt: &ChargedPrompt) {
         *self = self.at(progress);
-        self.tokens += tokens as f64;
+        self.is_urgent = prompt.is_urgent() || (self.is_urgent && self.tokens > 0.0);
+        self.tokens += (prompt.size.tokens.0 * prompt.routers) as f64;
     }
 
     /// Cancels the debt for prefills that have stalled nobody. The waiting prompts still count, because a response may begin behind them.
@@ -81,6 +119,9 @@ impl StallDebt {
             let estimated_us = self.tokens * f64::from(progress.speeds.prefill_ns_per_token) * 1e-3;
             own_us = own_us.min(HELD_UP_FACTOR * estimated_us);
         }
+        if self.is_urgent {
+            own_us *= URGENT_PRICE;
+        }
 
         let free_us = span.took.0 as f64 - stalled_us;
         Self {
@@ -88,6 +129,7 @@ impl StallDebt {
             from: progress.reading,
             owed_us: (self.owed_us + own_us - free_us).max(-CREDIT_US),
             tokens: share * waiting_tokens,
+            is_urgent: self.is_urgent,
         }
     }
 }

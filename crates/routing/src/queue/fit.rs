@@ -14,6 +14,7 @@ use super::reservations::QueueReservations;
 use super::view::WorkerView;
 use crate::choice::shortlist::SMALL_POOL;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
+use crate::load::stall_debt::Pause;
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::units::Prefills;
 use crate::{IneligibleReason, Micros};
@@ -250,7 +251,16 @@ impl AdmissionCheck<'_> {
 
     /// The prefills of the request's class have had their share of a worker on which a higher class has responses without a TPOT SLO.
     fn owes_higher_class(&self) -> bool {
-        self.worker.slack_budget.is_paused && self.computes_prompt() && !self.request.precedence.is_starved
+        let size = self.request.size;
+        let is_paused = match self.worker.slack_budget.pause {
+            Pause::None => false,
+            // By itself, the prompt would stall the group for longer.
+            Pause::NewStalls => {
+                self.worker.load.group.waiting == 0 || !self.worker.stall().is_shared(size.work, size.new_tokens.into())
+            }
+            Pause::All => true,
+        };
+        is_paused && self.computes_prompt() && !self.request.precedence.is_starved
     }
 
     /// The prefill would put any response of a higher class at risk, or more responses of the same class than the

@@ -193,6 +193,8 @@ impl Routing {
             size,
             is_hidden: !request.streamed && decodes_here,
             routers: self.fleet.routers_of_class(request.pool, slos.class),
+            ttft: (now.since(dispatch.map_or(now, |dispatch| dispatch.arrived))).plus(choice.terms.ttft()),
+            ttft_slo: dispatch.and_then(|dispatch| dispatch.claim.ttft_slo),
         };
         self.ledger.add_stall_debt(now, sending.prefill, speeds, &charged);
         let prefill = self.ledger.reserve(now, sending.prefill, demand)?;

@@ -197,3 +197,40 @@ fn job_pauses_only_where_the_chat_runs() {
     let [_, throughput] = case.ratios();
     assert!(throughput >= 0.85, "{throughput}");
 }
+
+/// A lower class with a TTFT SLO, whose prompts arrive at this rate, next to a chat that always has responses.
+fn with_ttft_slo(ranks: u32, per_s: f64) -> Case {
+    let mut case = Case::default();
+    case.engines[0].model.timing.ranks = ranks;
+    case.chat.arrivals = Arrivals::Random(1.0);
+    case.chat.claim.class = 10;
+    case.job.arrivals = Arrivals::Random(per_s);
+    case.job.claim = Claim {
+        ttft_slo: Some(seconds(5)),
+        ..Claim::default()
+    };
+    case
+}
+
+/// With only half of the time, these loads fall behind.
+#[test]
+fn lower_class_meets_a_ttft_slo_that_needs_more_than_half() {
+    judge([(1, 1.1), (8, 6.0)].map(|(ranks, per_s)| {
+        let case = with_ttft_slo(ranks, per_s);
+        let ttft_s = case.run(&[case.chat, case.job]).of(1).first_token_s(0.9);
+        (ttft_s <= 5.0, format!("{ranks} ranks: a TTFT p90 of {ttft_s:.1} s"))
+    }));
+}
+
+#[test]
+fn chat_keeps_a_fifth_next_to_a_class_that_misses_its_slo() {
+    judge([(1, 3.0), (8, 20.0)].map(|(ranks, per_s)| {
+        let case = with_ttft_slo(ranks, per_s);
+        let [alone, both] =
+            [&[case.chat][..], &[case.chat, case.job]].map(|clients| case.run(clients).of(0).token_s(0.5));
+        (
+            both <= 5.5 * alone,
+            format!("{ranks} ranks: {:.1} times the chat's TPOT", both / alone),
+        )
+    }));
+}

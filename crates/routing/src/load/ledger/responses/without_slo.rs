@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 use super::super::{FRAME_TTL, Ledger, ReservationId};
 use crate::ids::Slot;
 use crate::load::concurrency::PIPELINE_DEPTH_MIN;
-use crate::load::stall_debt::{ChargedPrompt, PrefillProgress, StallDebt};
+use crate::load::stall_debt::{ChargedPrompt, Pause, PrefillProgress, StallDebt};
 use crate::model::speeds::time_us;
 use crate::{Micros, Slack, Speeds};
 
@@ -17,8 +17,8 @@ pub(super) struct WithoutSlo {
     is_reported: bool,
     /// One for each class; the configuration bounds their number. A DP group uses this field and the next ones of its first rank.
     debts: SmallVec<StallDebt, 1>,
-    /// The highest class that has to pause. Lower ones pause too, because they would otherwise overtake it.
-    paused: Option<i32>,
+    /// The classes that have to pause.
+    paused: SmallVec<(i32, Pause), 1>,
     /// The time of the last review, and the prefill work that other routers had sent by then.
     reviewed: Option<(Micros, u64)>,
 }
@@ -67,13 +67,12 @@ impl Ledger {
             debts.push(StallDebt::new(prompt.class, progress.reading));
             debts.len() - 1
         });
-        let tokens = prompt.size.tokens.0;
-        debts[at].add(&progress, tokens * prompt.routers);
+        debts[at].add(&progress, prompt);
         if !stalls_higher_class {
             debts[at].cancel();
         }
 
-        let waiting_tokens = self.load(now, slot).prefill_tokens().0 + tokens;
+        let waiting_tokens = self.load(now, slot).prefill_tokens().0 + prompt.size.tokens.0;
         self.worker_mut(slot).meter.stalls.set_waiting(now, waiting_tokens);
         if prompt.is_hidden {
             self.assume_stall(now, slot, speeds, prompt.size.work.0);
@@ -105,13 +104,17 @@ impl Ledger {
         let Some(own) = self.without_slo(lead) else { return };
         let highest = self.highest_without_slo(lead);
         let lower = own.debts.iter().filter(|debt| Some(debt.class) < highest);
-        let owed = lower.filter(|debt| debt.is_owed(&self.prefill_progress(now, lead, speeds)));
-        self.without_slo_mut(lead).paused = owed.map(|debt| debt.class).max();
+        let pauses = lower.map(|debt| (debt.class, debt.pause(&self.prefill_progress(now, lead, speeds))));
+        self.without_slo_mut(lead).paused = pauses.filter(|(_, pause)| *pause != Pause::None).collect();
     }
 
-    /// Whether a class has to pause its prefills on a worker, by the last review.
-    pub(crate) fn is_paused(&self, slot: Slot, class: i32) -> bool {
-        (self.without_slo(self.ranks(&slot)[0])).is_some_and(|own| own.paused >= Some(class))
+    /// A class's pause on a worker, by the last review. A class pauses with the higher ones, because it would otherwise overtake them.
+    pub(crate) fn pause(&self, slot: Slot, class: i32) -> Pause {
+        let paused = self
+            .without_slo(self.ranks(&slot)[0])
+            .map_or(&[][..], |own| &own.paused);
+        let binding = paused.iter().filter(|(theirs, _)| *theirs >= class);
+        binding.map(|(_, pause)| *pause).max().unwrap_or_default()
     }
 
     /// The highest class among the responses without a TPOT SLO that a prefill on this worker stalls, of all routers.
