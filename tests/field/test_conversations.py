@@ -106,10 +106,16 @@ def test_later_turns_stay_on_their_engine_through_two_routers(today, tokenizer, 
 
 
 def wait_for_other_router(sender, other, rng):
-    """Sends one more conversation, and waits until the other router knows it, and so all before it."""
+    """Sends one more conversation, and waits until the other router knows that it has ended, and so all before it."""
     body = {"model": "m", "messages": image_first(rng, 0)}
     post(sender.url + CHAT, body)
-    wait_until("the other router knows the conversation", lambda: len({c["new_tokens"] for c in other.explain(body)["candidates"]}) > 1)
+
+    def has_ended():
+        # The start can arrive a frame before the end. Meanwhile, the engine seems busy for longer than a short hit saves.
+        candidates = other.explain(body)["candidates"]
+        return len({c["new_tokens"] for c in candidates}) > 1 and not any(c["in_flight"] for c in candidates)
+
+    wait_until("the other router knows that the conversation has ended", has_ended)
 
 
 def notes_kept(today, **settings):
