@@ -15,6 +15,9 @@ on:
 permissions:
   contents: read
 
+env:
+  RUSTUP_TOOLCHAIN: "1.100.1"
+
 concurrency:
   group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
@@ -23,8 +26,6 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 330
-    env:
-      RUSTUP_TOOLCHAIN: "1.100.1"
     steps:
       - uses: actions/checkout@v5
         with:
@@ -33,6 +34,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile default
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@v2
@@ -80,6 +84,7 @@ jobs:
         command: [cargo xtask test, cargo test --workspace]
     steps:
       - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: ${{ matrix.command }}
 
   # With the whole day of the memory test, the soak would exceed the time limit of a job.
@@ -92,6 +97,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask soak --full memory
 
@@ -104,6 +113,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: Swatinem/rust-cache@v2
       - run: sudo apt-get update && sudo apt-get install -y libnuma1
       - run: tests/real/newest.sh
@@ -126,6 +139,7 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo deny check advisories
 
   arm64:
@@ -133,4 +147,5 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked --profile quick -p cairn-blocks -p cairn-index -p cairn-ingest -- --test-threads 1
