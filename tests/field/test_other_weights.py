@@ -117,6 +117,39 @@ def test_settings_of_a_busy_engine_are_read_with_the_next_check(today: Testbed) 
     assert 0 < sum(request.path == "/ping" for request in mock.seen) < 20
 
 
+def test_engine_with_a_store_gets_no_request_before_it_names_its_weights(today: Testbed) -> None:
+    mock = vllm(MOONCAKE)
+    mock.routes["/weight_info"] = lambda _: Reply(503)
+    router = today.router([mock], queue={"wait_for_engine_ms": 0})
+    assert code(router.complete(BODY)) == "no_engine"
+    mock.routes["/weight_info"] = lambda _: Reply(200, {"weight_version": "1"})
+    wait_until("the engine gets requests", lambda: router.complete(BODY).status == 200)
+
+
+def test_new_weights_next_to_a_directory_get_a_salt_with_the_next_check(today: Testbed) -> None:
+    tier, version = today.folder / "tier", {"weight_version": "1"}
+    engine = today.engine(model="m", cache={"directory": str(tier / "m/v1")})
+
+    def forward(request):
+        response = client.get(engine.url + request.path)
+        return Reply(response.status, response.body.decode())
+
+    routes = dict.fromkeys(("/metrics", "/v1/models", "/version", "/kv_event_sources"), forward)
+    mock = MockEngine("m", routes=routes | {"/weight_info": lambda _: Reply(200, version)})
+    index = today.index(feature_level_delay_s=0)
+    agent = today.agent(index, [{"url": mock.url, "revision": "v1"}], directory=[{"path": str(tier), "size_gib": 0.01, "reach": "pool"}])
+    router = today.router_of(index, [mock])
+    wait_until("the directory is a store", lambda: router.status()["stores"])
+    before = salt_at(mock, router)
+    agent.kill()
+
+    mock.seen.clear()
+    wait_until("the router checks 20 times", lambda: sum(request.path == "/health" for request in mock.seen) >= 20)
+    assert sum(request.path == "/weight_info" for request in mock.seen) >= 10
+    version["weight_version"] = "2"
+    wait_until("the salt changes", lambda: salt_at(mock, router) != before)
+
+
 def test_declared_store_counts_like_one_that_the_engine_shows(today: Testbed) -> None:
     mocks = [vllm(path="/old/m"), vllm(path="/new/m"), vllm(path="/new/m")]
     router = today.cluster(mocks, [{"events": "off", "unindexed_store": has_store} for has_store in (True, True, False)])
@@ -164,7 +197,9 @@ def test_passed_requests_share_no_salt_between_revisions(today: Testbed, engine,
     assert None not in salts and len(salts) == (1 if second == "a" else 3)
 
 
-@pytest.mark.parametrize(("first", "path", "count"), [(MOONCAKE, "/old/m", 3), ("", "/old/m", 3), (MOONCAKE, "/new/m", 1)])
+@pytest.mark.parametrize(
+    ("first", "path", "count"), [(MOONCAKE, "/old/m", 3), ("", "/old/m", 3), (MOONCAKE, "/new/m", 1), ("", "/new/m", 1)]
+)
 def test_passed_requests_share_no_salt_between_pools(today: Testbed, first: str, path: str, count: int) -> None:
     other = OtherRouter(lambda _: Reply(200, {"choices": []}))
     sections = [{"events": "off", "pool": name} for name in ("blue", "green")]

@@ -34,6 +34,7 @@ pub(crate) mod peer_links;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod properties;
+mod reread;
 pub(crate) mod revision;
 pub(crate) mod routers;
 pub(crate) mod routing_core;

@@ -183,7 +183,7 @@ fn update_routing(
         {
             worker.engine.check_now();
         }
-        let exchanges_kv = pool.exchanges_kv() || worker.salting.own.is_some();
+        let exchanges_kv = pool.exchanges_kv() || worker.salting.has_store;
         if !worker.engine.exchanges_kv.swap(exchanges_kv, Ordering::Relaxed) && exchanges_kv {
             worker.engine.check_now();
         }

@@ -153,6 +153,8 @@ pub(crate) struct Served {
     pub adapters: BTreeMap<String, Loaded>,
     /// The engine's weights and role, if reported.
     pub present: Present,
+    /// Whether the engine has been too busy to report those since it started.
+    pub lacks_present: bool,
     /// Directory or repository of the model.
     pub root: Option<String>,
     /// Longest prompt plus output in tokens.
@@ -398,6 +400,11 @@ impl Engine {
     /// Whether the settings have to be read again, because the engine was too busy.
     pub(crate) fn awaits_settings(&self) -> bool {
         self.awaits_settings.load(Ordering::Relaxed)
+    }
+
+    /// The same for the version of the weights.
+    pub(crate) fn awaits_weights(&self) -> bool {
+        self.served().is_some_and(|served| served.lacks_present)
     }
 
     /// Returns whether that is a change.

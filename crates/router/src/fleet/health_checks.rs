@@ -18,6 +18,7 @@ use crate::fleet::engines::{CheckFailure, Engine, Health};
 use crate::fleet::known_engines::Engines;
 use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::properties::{read_fingerprint, read_models, read_settings};
+use crate::fleet::reread::Reread;
 use crate::upstream::Upstream;
 
 /// A check that takes longer has failed. An engine's server answers late while reading long prompts.
@@ -95,6 +96,7 @@ async fn check_server(
     // Whether the engine has endpoints that show a pause. vLLM has such endpoints in development mode only.
     let mut shows_pause = true;
     let (mut silent_since, mut knows_ranks, mut absent_paths) = (None, false, 0);
+    let mut reread = Reread::default();
     while engines.contains(engine) || engine.is_awaited() {
         let (began, is_asked) = (Instant::now(), engine.take_models_outdated());
         // The list of models also has the type, which determines the check.
@@ -116,9 +118,10 @@ async fn check_server(
         }
         let seen = seen.unwrap_or_default();
         let has_resumed = engine.is_asleep() && seen == Activity::Running;
+        let weights_due = has_resumed || pairs_may_change(engine) || (reread.is_due(round) && engine.awaits_weights());
         // Read before the engine gets requests again: the engine may have restarted, or have got new weights during the
         // pause.
-        if passed && !has_changed && (models_due || has_resumed || pairs_may_change(engine)) {
+        if passed && !has_changed && (models_due || weights_due) {
             has_changed |= read_models(engine, upstream).await;
         }
         let may_have_restarted = passed && engine.take_run_outdated();
@@ -131,7 +134,7 @@ async fn check_server(
         }
         let run_due = may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS));
         let sizes_due = passed && times.is_training && round.is_multiple_of(MODELS_EVERY_CHECKS);
-        let settings_due = run_due || sizes_due || (passed && engine.awaits_settings());
+        let settings_due = run_due || sizes_due || (passed && reread.is_due(round) && engine.awaits_settings());
         let changes = tokio::join!(async { run_due && read_fingerprint(engine, upstream).await }, async {
             settings_due && read_settings(engine, upstream, times.is_training).await
         },);
@@ -139,6 +142,9 @@ async fn check_server(
         has_changed |= passed && engine.pause.set(seen);
         has_changed |= engine.record_check(result);
         report_health(engine, &mut is_reported);
+        if passed && reread.update(round, engine.awaits_settings() || engine.awaits_weights()) {
+            report_missing_facts(engine);
+        }
         round += u64::from(passed);
         if is_asked {
             *engine.read.lock() = Some(began);
@@ -176,6 +182,16 @@ fn report_health(engine: &Engine, is_reported: &mut bool) {
             tracing::info!(engine = engine.url, "the engine passes its health checks again");
         }
         Health::Unknown | Health::Healthy | Health::Unhealthy => {}
+    }
+}
+
+fn report_missing_facts(engine: &Engine) {
+    if !engine.is_registered() {
+        tracing::warn!(
+            engine = engine.url,
+            "the engine doesn't report its settings or weights, so it gets no requests that need a `cache_salt`; let the router \
+             reach its `/metrics`, `/server_info`, `/weight_info` and `/model_info`, or run an agent for it"
+        );
     }
 }
 

@@ -50,6 +50,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
         engine.set_named_type(known);
     }
     let present = Present::read(&api, engine.engine_type()).await;
+    let lacks_present = present.is_err() && (engine.is_down() || engine.served().is_none_or(|old| old.lacks_present));
     let present = present.unwrap_or_else(|_| engine.served().unwrap_or_default().present.clone());
     let adapters = models.adapters.into_iter().map(|adapter| {
         let path = adapter.path;
@@ -62,6 +63,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
         root: present.model_path.clone().or(models.root),
         max_model_len: models.max_model_len,
         present,
+        lacks_present,
         owner: models.owner,
     })
 }

@@ -19,9 +19,13 @@ impl Revision {
     /// Agents notice new weights seconds later than routers, and each at another time. An agent or the index may also be down.
     pub(super) fn present(registered: &str, engine: &Engine) -> Self {
         let updated = engine.served().zip(engine.settings()).and_then(|(served, settings)| {
-            let present = settings.complete(&served.present);
-            let model = present.model_path.as_ref().or(served.root.as_ref())?;
-            let weights = present.weights.map(|version| settings.weights(Some(&version)));
+            // The agent reads the settings more often than the router. So what only they show stays as registered.
+            if served.present.model_path.is_none() && settings.fallback.model_path.is_some() {
+                return None;
+            }
+            let model = served.root.as_deref()?;
+            let version = served.present.weights.as_deref();
+            let weights = version.map(|version| settings.weights(Some(version)));
             Some(cairn_index::Revision::with_weights(registered, model, weights))
         });
         Self::new(updated.as_deref().unwrap_or(registered))

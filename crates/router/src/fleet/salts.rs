@@ -91,13 +91,10 @@ impl SaltNeed {
     /// The same for another router, which may choose any worker of the target's pools. If the workers need different salts, no two
     /// requests may share blocks.
     pub(crate) fn for_any(self, target: &Target<'_>, salt: &str) -> Option<String> {
-        if !target.pools().any(|pool| pool.has_own_salts()) {
-            return None;
-        }
-
-        let first = target.pool;
+        let first = target.pools().find(|pool| pool.has_own_salts())?;
         let revision = first.workers.first().map(Worker::revision_id);
-        let mut others = target.others.iter().flat_map(|pool| &pool.workers);
+        let other_pools = target.pools().filter(|pool| pool.name != first.name);
+        let mut others = other_pools.flat_map(|pool| &pool.workers);
         let common = match first.salt {
             Some(salt) if others.all(|worker| Some(worker.revision_id()) == revision) => salt,
             Some(_) | None => rand::random(),
@@ -158,8 +155,8 @@ impl SaltNeed {
     pub(crate) fn rejection(self, pool: &Pool, barred: &Worker) -> ApiError {
         let (cause, remedy) = match barred.salting.doubt {
             Some(Doubt::Unread) => {
-                let message =
-                    "the router doesn't know yet whether this model's engines obey `cache_salt`; retry the request";
+                let message = "the router doesn't know yet which `cache_salt` this model's engines need and obey; retry the request. If \
+                               this lasts, have the operator check the router's log for engines that don't report their settings";
                 return ApiError::unavailable("no_engine", message).of_pool(&pool.name);
             }
             Some(Doubt::UnknownServer) => (

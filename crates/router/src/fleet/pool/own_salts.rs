@@ -59,6 +59,12 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], direc
             // Stored blocks keep their names only while this formula stays. Agents have the same one for directories.
             salting.own = Some(xxh3_64(format!("{pool}\0{revision}").as_bytes()));
         }
+        salting.has_store = has_files || salting.own.is_some() || stores_of(worker, stores).next().is_some();
+        if salting.has_store && worker.source.is_empty() && worker.engine.awaits_weights() {
+            // The salt would be the same for all versions of the weights.
+            salting.doubt.get_or_insert(Doubt::Unread);
+            salting.meets_other_weights = true;
+        }
         salting
     }));
     for (worker, salting) in workers.iter_mut().zip(all) {
@@ -138,6 +144,7 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
         paths,
         doubt,
         reuses_no_blocks: is_off && !loads_blocks && doubt != Some(Doubt::Connector),
+        has_store: loads_blocks,
         own: description.salt,
         meets_other_weights: description.salt.is_some(),
     }

@@ -11,6 +11,8 @@ pub(crate) struct Salting {
     pub doubt: Option<Doubt>,
     /// Whether the engine never reuses a block, so that no salt matters.
     pub reuses_no_blocks: bool,
+    /// Whether the engine may load blocks from a store or a directory.
+    pub has_store: bool,
     /// What routers mix into the salt of each request, to keep the worker's stored blocks apart from those of other weights.
     pub own: Option<u64>,
     /// Whether other weights are known to use the worker's store, or may use its folder.
