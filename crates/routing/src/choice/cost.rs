@@ -196,6 +196,10 @@ pub(crate) fn foreign_penalty_percent(percent: u32) -> u32 {
     percent.saturating_add(100).saturating_mul(FOREIGN_PERCENT) / 100
 }
 
+/// The further load penalty in a lent DP group, which only seems idle. A response there [pauses](crate::load::stall_debt) the job on all
+/// ranks, and so draws further requests, until the job's next prompts make them late. The penalty is far below the cost of a missed SLO.
+pub(crate) const LENT_GROUP_PENALTY_PERCENT: u32 = 1_000;
+
 /// The further load penalty on a lent worker, where the penalty is `percent` so far. The job there soon evicts what the request computes.
 pub(crate) fn lent_penalty_percent(percent: u32) -> u32 {
     percent.saturating_add(100).saturating_mul(2)

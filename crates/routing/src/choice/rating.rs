@@ -399,6 +399,9 @@ impl<'a> Rater<'a> {
         });
         if self.avoids_lent && worker.state.kept.is_none() {
             percent = percent.saturating_add(cost::lent_penalty_percent(percent));
+            if worker.load.group.exists() {
+                percent = percent.saturating_add(cost::LENT_GROUP_PENALTY_PERCENT);
+            }
         }
         let is_foreign = !worker.load.group.exists() && !self.input.share.contains(&worker.state.seat);
         if is_foreign && (self.own_hit).is_some_and(|own| self.cached.most_tokens(worker.slot, worker.state) <= own) {

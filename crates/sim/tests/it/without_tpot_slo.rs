@@ -234,3 +234,29 @@ fn chat_keeps_a_fifth_next_to_a_class_that_misses_its_slo() {
         )
     }));
 }
+
+/// A pause makes a lent group seem idle. Chats that went there would keep the job paused, and wait for its long steps.
+#[test]
+fn chat_stays_off_lent_groups() {
+    let mut case = Case::default();
+    case.engines[0].count = 3;
+    case.engines[0].model.gpu_blocks = 700_000 / 64;
+    case.engines[0].model.timing = Timing {
+        step_base_s: 0.03,
+        prefill_token_s: 7.5e-5,
+        prefill_pair_s: 5.6e-9,
+        expert_token_s: 1.25e-5,
+        ranks: 8,
+        ..case.engines[0].model.timing
+    };
+    case.routers = 2;
+    case.chat.claim.ttft_slo = Some(seconds(2));
+    case.chat.arrivals = Arrivals::Random(4.0);
+    case.chat.prompt = [200, 1_800];
+    case.job.arrivals = Arrivals::users(64);
+    case.job.prompt = [20_000, 50_000];
+    case.job.output = [200; 2];
+    case.job.start = seconds(10);
+    let [_, throughput] = case.ratios();
+    assert!(throughput >= 0.72, "{throughput}");
+}
