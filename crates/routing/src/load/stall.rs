@@ -47,6 +47,11 @@ impl DecodeStall {
         time_us(work - beside, self.prefill_ns_per_token).saturating_add(time_us(tokens, self.expert_ns_per_token))
     }
 
+    /// Whether the prefills of other ranks outlast this one, so that it adds only the experts' time.
+    pub(crate) fn is_hidden(&self, work: u64, tokens: u64) -> bool {
+        work <= self.beside.work.into() && tokens <= self.beside.tokens.into()
+    }
+
     /// Whether the prefills of other ranks hide a notable part of this prefill's stall.
     pub(crate) fn is_shared(&self, work: u64, tokens: u64) -> bool {
         let alone = Self {

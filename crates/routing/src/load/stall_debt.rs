@@ -27,6 +27,8 @@ pub(crate) enum Pause {
     None,
     /// All but those that share a stall with other ranks of a DP group.
     NewStalls,
+    /// All but those that end before the prefills of other ranks do.
+    LongerStalls,
     All,
 }
 
@@ -84,13 +86,16 @@ impl StallDebt {
     }
 
     pub(crate) fn pause(&self, progress: &PrefillProgress<'_>) -> Pause {
-        let owed_us = self.at(progress).owed_us;
-        if owed_us > JOINING_DEBT_MAX_US {
-            Pause::All
-        } else if owed_us > 0.0 {
-            Pause::NewStalls
-        } else {
+        let debt = self.at(progress);
+        if debt.owed_us <= 0.0 {
             Pause::None
+        } else if debt.owed_us <= JOINING_DEBT_MAX_US {
+            Pause::NewStalls
+        } else if 2.0 * debt.tokens < progress.waiting_tokens as f64 {
+            // The prefills of other classes may leave no time to pay a debt, and yet leave ranks idle.
+            Pause::LongerStalls
+        } else {
+            Pause::All
         }
     }
 

@@ -252,12 +252,12 @@ impl AdmissionCheck<'_> {
     /// The prefills of the request's class have had their share of a worker on which a higher class has responses without a TPOT SLO.
     fn owes_higher_class(&self) -> bool {
         let size = self.request.size;
+        let joins = self.worker.load.group.waiting > 0;
         let is_paused = match self.worker.slack_budget.pause {
             Pause::None => false,
             // By itself, the prompt would stall the group for longer.
-            Pause::NewStalls => {
-                self.worker.load.group.waiting == 0 || !self.worker.stall().is_shared(size.work, size.new_tokens.into())
-            }
+            Pause::NewStalls => !joins || !self.worker.stall().is_shared(size.work, size.new_tokens.into()),
+            Pause::LongerStalls => !joins || !self.worker.stall().is_hidden(size.work, size.new_tokens.into()),
             Pause::All => true,
         };
         is_paused && self.computes_prompt() && !self.request.precedence.is_starved
