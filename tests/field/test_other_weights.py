@@ -3,7 +3,7 @@
 import client
 import pytest
 from client_names import key_of, tenants
-from mock_engine import MockEngine, Reply, sglang, vllm_metrics
+from mock_engine import CUT, MockEngine, Reply, sglang, vllm_metrics
 from other_router import OtherRouter
 from testbed import Router, Testbed
 from testkit import wait_until
@@ -41,6 +41,10 @@ def salt_at(mock: MockEngine, router: Router, **members: object) -> str | None:
 
 def code(response: client.Response) -> str:
     return response.json()["error"]["code"]
+
+
+def missing_reports(router: Router) -> list[str]:
+    return [line for line in router.role.text().splitlines() if "WARN" in line and "doesn't report its" in line]
 
 
 def test_each_revision_has_a_salt_that_outlasts_restarts(today: Testbed) -> None:
@@ -124,6 +128,66 @@ def test_engine_with_a_store_gets_no_request_before_it_names_its_weights(today: 
     assert code(router.complete(BODY)) == "no_engine"
     mock.routes["/weight_info"] = lambda _: Reply(200, {"weight_version": "1"})
     wait_until("the engine gets requests", lambda: router.complete(BODY).status == 200)
+
+
+@pytest.mark.parametrize(
+    ("engine", "route", "members", "wait_ms"),
+    [
+        (vllm, "/metrics", {"cache_salt": "s"}, 0),
+        (vllm, "/metrics", {"cache_salt": "s"}, 300),
+        (sglang, "/server_info", {"cache_salt": "s"}, 0),
+        (lambda: vllm(MOONCAKE), "/weight_info", {}, 0),
+        # This release's store ignores the salt.
+        (lambda: sglang(version="0.5.19", hicache_storage_backend="mooncake"), "/model_info", {}, 0),
+    ],
+)
+def test_lasting_503_leads_to_its_cause_and_remedy(today: Testbed, engine, route: str, members: dict, wait_ms: int) -> None:
+    mock = engine()
+    mock.intercept = lambda request: Reply(502) if request.path == route else None
+    router = today.router([mock], queue={"wait_for_engine_ms": wait_ms})
+    remedy = "let the router reach that route"
+
+    (line,) = wait_until("the router warns", lambda: missing_reports(router))
+    assert all(part in line for part in (mock.url, route, remedy)), line
+
+    response = router.complete(BODY | members)
+    assert (response.status, code(response)) == (503, "no_engine")
+    message = response.json()["error"]["message"]
+    assert "hasn't reported its settings or weights" in message and "`cairn doctor`" in message and mock.url not in message
+
+    report = today.run("doctor", "--router", router.url, "--index", today.nowhere)
+    assert all(part in report for part in ("[salt_ignored]", mock.url, route, remedy)), report
+
+    mock.intercept = lambda _: None
+    wait_until("the engine gets the request", lambda: router.complete(BODY | members).status == 200)
+    assert not any(each["check"] == "salt_ignored" for each in router.status()["findings"])
+
+
+def test_engine_without_a_store_need_not_name_its_weights(today: Testbed) -> None:
+    mock = vllm()
+    mock.routes["/weight_info"] = lambda _: Reply(503)
+    router = today.router([mock])
+    wait_until("the router checks 20 times", lambda: sum(request.path == "/health" for request in mock.seen) >= 20)
+    assert salt_at(mock, router, cache_salt="s") == "s"
+    assert not missing_reports(router)
+
+
+@pytest.mark.parametrize(("restarts", "status"), [(True, 503), (False, 200)])
+def test_settings_of_an_earlier_run_admit_no_tenant(today: Testbed, restarts: bool, status: int) -> None:
+    """The engine may have restarted with a cache that ignores the salt."""
+    mock = vllm()
+    router = today.router([mock], tenant=tenants(today.folder))
+    assert router.complete(BODY, key_of("a")).status == 200
+    if restarts:
+        mock.intercept = lambda _: CUT
+        wait_until("the router finds the engine down", lambda: not router.reaches([mock]))
+
+    mock.routes["/metrics"] = lambda _: Reply(503)
+    mock.seen.clear()
+    mock.intercept = lambda _: None
+    wait_until("the router asks twice", lambda: sum(request.path == "/metrics" for request in mock.seen) >= 2)
+    router.wait_for([mock])
+    assert router.complete(BODY, key_of("a")).status == status
 
 
 def test_new_weights_next_to_a_directory_get_a_salt_with_the_next_check(today: Testbed) -> None:

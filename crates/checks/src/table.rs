@@ -432,9 +432,14 @@ checks! {
     Router "Cache hits" {
         SaltIgnored = "salt_ignored" [Error] {
             meaning: "Requests don't reach some engines, because these [ignore `cache_salt`](engines.md#cache-salts) there, and may share \
-                a store or a folder with other weights. Without another engine, the requests are rejected.",
-            threshold: format!("Such a request arrived in the last {}.", time(limit::IGNORED_SALT_REPORTED_FOR)),
-            remedy: "Give each [revision](engines.md#revisions) a store or a folder of its own, or upgrade the engines.",
+                a store or a folder with other weights. Or an engine hasn't reported the settings or weights that its salt depends on. \
+                Without another engine, the requests are rejected.",
+            threshold: format!(
+                "Such a request arrived in the last {}. A missing report counts at once.",
+                time(limit::IGNORED_SALT_REPORTED_FOR)
+            ),
+            remedy: "Give each [revision](engines.md#revisions) a store or a folder of its own, or upgrade the engines. \
+                For a missing report, let the router reach the route that the finding names, or run an agent for the engine.",
         }
         Prediction = "prediction" [Warning] {
             meaning: "The cache hits that a worker reports keep contradicting the index.",

@@ -22,10 +22,10 @@ pub(crate) struct EngineApi<'a> {
 /// Why a route gave no document.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RouteError {
-    #[error("{0}")]
-    NoResponse(String),
-    #[error("status {0}")]
-    Status(u16),
+    #[error("GET {path}: {why}")]
+    NoResponse { path: &'static str, why: String },
+    #[error("GET {path}: status {status}")]
+    Status { path: &'static str, status: u16 },
 }
 
 impl<'a> EngineApi<'a> {
@@ -46,20 +46,24 @@ impl Api for EngineApi<'_> {
             Effort::Small | Effort::Large | Effort::Scheduler => self.timeout,
             Effort::SlowAtFirst => self.timeout.min(SLOW_ROUTE_TIMEOUT),
         };
-        match get(self.engine, self.upstream, route.path, timeout).await {
+        let path = route.path;
+        match get(self.engine, self.upstream, path, timeout).await {
             Ok((http::StatusCode::OK, body)) => {
                 take(&body);
                 Ok(())
             }
-            Ok((status, _)) => Err(RouteError::Status(status.as_u16())),
-            Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => Err(RouteError::NoResponse(why)),
+            Ok((status, _)) => Err(RouteError::Status {
+                path,
+                status: status.as_u16(),
+            }),
+            Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => Err(RouteError::NoResponse { path, why }),
         }
     }
 
     fn status(error: &RouteError) -> Option<u16> {
         match error {
-            RouteError::NoResponse(_) => None,
-            RouteError::Status(status) => Some(*status),
+            RouteError::NoResponse { .. } => None,
+            RouteError::Status { status, .. } => Some(*status),
         }
     }
 }

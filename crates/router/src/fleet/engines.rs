@@ -111,8 +111,8 @@ pub(crate) struct Engine {
     pub pause: Pause,
     /// Whether KV blocks move between this engine and others, or a store. The weights are then read with each check.
     pub exchanges_kv: AtomicBool,
-    /// Whether the engine was too busy for the latest reading of its settings.
-    awaits_settings: AtomicBool,
+    /// Set if the engine was too busy for the latest reading of its settings.
+    unread_settings: Mutex<Option<UnreadSettings>>,
     /// How the engine hands over the blocks of a prefill.
     pub transfers: Transfers,
     /// Whether the engine was alive after the latest abort.
@@ -170,6 +170,15 @@ impl Served {
     }
 }
 
+/// A reading of an engine's settings that had no answer.
+#[derive(Clone)]
+struct UnreadSettings {
+    /// The route and its failure.
+    why: String,
+    /// Whether no reading has had an answer since the engine started, or was down.
+    is_since_start: bool,
+}
+
 impl Engine {
     /// An engine that wasn't checked yet; `None` if `url` isn't a base URL.
     pub(crate) fn new(url: &str, key: EngineKey) -> Option<Self> {
@@ -201,7 +210,7 @@ impl Engine {
             failed_checks: AtomicU32::new(0),
             pause: Pause::default(),
             exchanges_kv: AtomicBool::new(false),
-            awaits_settings: AtomicBool::new(false),
+            unread_settings: Mutex::new(None),
             transfers: Transfers::default(),
             survival: Fresh::default(),
             read: Mutex::new(None),
@@ -399,7 +408,7 @@ impl Engine {
 
     /// Whether the settings have to be read again, because the engine was too busy.
     pub(crate) fn awaits_settings(&self) -> bool {
-        self.awaits_settings.load(Ordering::Relaxed)
+        self.unread_settings.lock().is_some()
     }
 
     /// The same for the version of the weights.
@@ -407,9 +416,31 @@ impl Engine {
         self.served().is_some_and(|served| served.lacks_present)
     }
 
-    /// Returns whether that is a change.
-    pub(crate) fn set_awaits_settings(&self, awaits: bool) -> bool {
-        self.awaits_settings.swap(awaits, Ordering::Relaxed) != awaits
+    /// Why the settings of the engine's present run are unknown, if it has been too busy since it started. Any known settings are then
+    /// those of an earlier run.
+    pub(crate) fn why_settings_lack(&self) -> Option<String> {
+        let unread = self.unread_settings.lock().clone()?;
+        unread.is_since_start.then_some(unread.why)
+    }
+
+    /// Records why a reading of the settings had no answer; `None` if it had one. Returns whether the fleet changes by that.
+    pub(crate) fn set_unread_settings(&self, why: Option<String>) -> bool {
+        let is_new_run = self.is_down() || self.settings().is_none();
+        let mut unread = self.unread_settings.lock();
+        let before = unread.as_ref().map(|unread| unread.is_since_start);
+        let is_since_start = is_new_run || before == Some(true);
+        *unread = why.map(|why| UnreadSettings { why, is_since_start });
+        before != unread.as_ref().map(|unread| unread.is_since_start)
+    }
+
+    /// What the engine has been too busy to report since it started, for operators.
+    pub(crate) fn missing_facts(&self) -> Option<String> {
+        if let Some(why) = self.why_settings_lack() {
+            return Some(format!("its settings ({why})"));
+        }
+        let needs_weights = self.exchanges_kv.load(Ordering::Relaxed);
+        (needs_weights && self.awaits_weights())
+            .then(|| "its weights (GET /weight_info, or SGLang's /model_info)".into())
     }
 
     /// Longest prompt plus output in tokens. A router without the engine's key gets the limit from the agent.

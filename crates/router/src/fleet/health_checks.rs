@@ -19,6 +19,7 @@ use crate::fleet::known_engines::Engines;
 use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::properties::{read_fingerprint, read_models, read_settings};
 use crate::fleet::reread::Reread;
+use crate::fleet::salts::MISSING_FACTS_REMEDY;
 use crate::upstream::Upstream;
 
 /// A check that takes longer has failed. An engine's server answers late while reading long prompts.
@@ -186,11 +187,12 @@ fn report_health(engine: &Engine, is_reported: &mut bool) {
 }
 
 fn report_missing_facts(engine: &Engine) {
-    if !engine.is_registered() {
+    if !engine.is_registered()
+        && let Some(facts) = engine.missing_facts()
+    {
         tracing::warn!(
             engine = engine.url,
-            "the engine doesn't report its settings or weights, so it gets no requests that need a `cache_salt`; let the router \
-             reach its `/metrics`, `/server_info`, `/weight_info` and `/model_info`, or run an agent for it"
+            "the engine doesn't report {facts}, so it gets no requests that need a `cache_salt`; {MISSING_FACTS_REMEDY}"
         );
     }
 }

@@ -34,8 +34,11 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     let api = EngineApi::new(engine, upstream, TIMEOUT);
     let models = Models::read(&api).await;
     let refused = match &models {
-        Err(ReadError::Request(RouteError::NoResponse(_))) => return None,
-        other => matches!(other, Err(ReadError::Request(RouteError::Status(401 | 403)))),
+        Err(ReadError::Request(RouteError::NoResponse { .. })) => return None,
+        other => matches!(
+            other,
+            Err(ReadError::Request(RouteError::Status { status: 401 | 403, .. }))
+        ),
     };
     if engine.set_refuses_key(refused) {
         tracing::warn!(
@@ -80,7 +83,11 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
     let read = settings(engine, upstream, needs_sizes)
         .await
         .inspect_err(|error| tracing::debug!(engine = engine.url, %error, "the engine doesn't report its settings"));
-    let has_changed = engine.set_awaits_settings(read.as_ref().is_err_and(is_unanswered::<EngineApi<'_>>));
+    let unanswered = read
+        .as_ref()
+        .err()
+        .filter(|error| is_unanswered::<EngineApi<'_>>(error));
+    let has_changed = engine.set_unread_settings(unanswered.map(ToString::to_string));
     let Ok(mut settings) = read else {
         return has_changed;
     };

@@ -12,6 +12,10 @@ use crate::error::ApiError;
 use crate::fleet::pool::{Doubt, Pool, Worker};
 use crate::fleet::target::Target;
 
+/// What an operator can do about [`Worker::missing_facts`].
+pub(crate) const MISSING_FACTS_REMEDY: &str =
+    "let the router reach that route, also through any proxy in front of the engine, or run an agent for the engine";
+
 /// What a request needs of the engines' salts.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct SaltNeed {
@@ -154,11 +158,7 @@ impl SaltNeed {
     /// The error for a request that only a barred worker of `pool` could serve.
     pub(crate) fn rejection(self, pool: &Pool, barred: &Worker) -> ApiError {
         let (cause, remedy) = match barred.salting.doubt {
-            Some(Doubt::Unread) => {
-                let message = "the router doesn't know yet which `cache_salt` this model's engines need and obey; retry the request. If \
-                               this lasts, have the operator check the router's log for engines that don't report their settings";
-                return ApiError::unavailable("no_engine", message).of_pool(&pool.name);
-            }
+            Some(Doubt::Unread) => return unread_engine(&pool.name),
             Some(Doubt::UnknownServer) => (
                 "this model's servers aren't known to obey `cache_salt`".to_owned(),
                 "Have the operator give each tenant servers of its own",
@@ -211,4 +211,12 @@ impl SaltNeed {
             None => Ok(()),
         }
     }
+}
+
+/// The error for a request that only an engine with [`Doubt::Unread`] could serve.
+pub(crate) fn unread_engine(pool: &str) -> ApiError {
+    let message = "an engine of this model hasn't reported its settings or weights, so the router doesn't know which `cache_salt` it needs \
+                   and obeys; retry the request. If this lasts, have the operator run `cairn doctor`, which names the engine and the route \
+                   that the router must reach";
+    ApiError::unavailable("no_engine", message).of_pool(pool)
 }

@@ -219,6 +219,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
                 ),
                 Some(_) | None => of_worker(worker, condition, &mut findings),
             }
+            salts::check_facts(worker, &mut findings);
             edits::check(pool, worker, &mut findings);
             caches::check(worker, &mut findings);
             caches::check_hits(worker, condition.hits, &mut findings);

@@ -13,6 +13,7 @@ use http::StatusCode;
 
 use crate::api::Endpoint;
 use crate::error::ApiError;
+use crate::fleet::salts::unread_engine;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::pipeline::aborts::Aborts;
@@ -462,9 +463,19 @@ impl WaitingRoom {
         }
         let rest = due
             .checked_duration_since(Instant::now())
-            .ok_or_else(|| no_engine(pool))?;
+            .ok_or_else(|| self.still_no_engine(pool))?;
         tokio::time::sleep(rest.min(POLL_INTERVAL)).await;
         Ok(self.chooser.routing.lock().status().has_usable_worker(pool))
+    }
+
+    /// The error at the end of a wait for an engine.
+    fn still_no_engine(&self, name: &str) -> ApiError {
+        let fleet = self.chooser.cluster.fleet();
+        let mut workers = fleet.pool(name).into_iter().flat_map(|pool| &pool.workers);
+        if workers.any(|worker| worker.missing_facts().is_some()) {
+            return unread_engine(name);
+        }
+        no_engine(name)
     }
 
     /// Notes a request's class, and has the request judged by its targets. Only the first call for a request with a target counts.

@@ -61,8 +61,8 @@ pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], direc
         }
         salting.has_store = has_files || salting.own.is_some() || stores_of(worker, stores).next().is_some();
         if salting.has_store && worker.source.is_empty() && worker.engine.awaits_weights() {
-            // The salt would be the same for all versions of the weights.
-            salting.doubt.get_or_insert(Doubt::Unread);
+            // The salt would be the same for all versions of the weights. This replaces any other doubt, because a retry can succeed.
+            salting.doubt = Some(Doubt::Unread);
             salting.meets_other_weights = true;
         }
         salting
@@ -126,10 +126,12 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
     let is_unsalted = |store: &Store| store.ignores_salt && store.is_read_on(&worker.spec.host);
     let lacks_type = worker.source.is_empty() && worker.engine.served().is_none();
     let lacks_release = settings.is_none() && (version.is_none() || dialect(engine_type).salt.depend_on_model());
+    // The engine may have restarted with another cache.
+    let is_outdated = worker.source.is_empty() && worker.engine.why_settings_lack().is_some();
     let may_answer_later = worker.engine.health() != Health::Healthy || worker.engine.awaits_settings();
     let doubt = if description.caching.ignores_salt || shown.ignores_salt || stores.iter().any(is_unsalted) {
         Some(Doubt::Connector)
-    } else if is_known && (lacks_type || lacks_release) && may_answer_later {
+    } else if is_known && (lacks_type || lacks_release || is_outdated) && may_answer_later {
         Some(Doubt::Unread)
     } else if !is_known || lacks_type {
         Some(Doubt::UnknownServer)
@@ -139,7 +141,7 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
 
     // An engine may load blocks from a store also without a prefix cache.
     let loads_blocks = description.salt.is_some() || stores_of(worker, stores).next().is_some();
-    let is_off = description.caching.is_off || shown.is_off;
+    let is_off = (description.caching.is_off || shown.is_off) && !is_outdated;
     Salting {
         paths,
         doubt,

@@ -6,9 +6,9 @@ use cairn_facts::{Dialect, Priorities, dialect};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
-use super::salting::Salting;
+use super::salting::{Doubt, Salting};
 use crate::api::{Endpoint, Rank};
-use crate::fleet::engines::Engine;
+use crate::fleet::engines::{Engine, Health};
 use crate::fleet::revision::Revision;
 
 /// One rank of an engine.
@@ -58,6 +58,14 @@ pub(crate) struct Group {
 }
 
 impl Worker {
+    /// What a healthy engine has to report before its salt can be trusted.
+    pub(crate) fn missing_facts(&self) -> Option<String> {
+        if self.salting.doubt != Some(Doubt::Unread) || self.engine.health() != Health::Healthy {
+            return None;
+        }
+        self.engine.missing_facts()
+    }
+
     /// The worker's lockstep group; `None` for a group with a single rank.
     pub(crate) fn group(&self) -> Option<&Arc<Group>> {
         self.group.as_ref().filter(|group| group.workers.len() > 1)

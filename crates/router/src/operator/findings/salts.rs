@@ -1,4 +1,4 @@
-//! Finds the paths at which engines get no requests, because they ignore `cache_salt` and could load the KV blocks of other weights.
+//! Finds the engines that requests don't reach, because they ignore `cache_salt` next to other weights, or aren't known to obey it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -6,7 +6,8 @@ use std::time::Instant;
 use cairn_checks::Check;
 
 use super::list::{ERROR, Findings};
-use crate::fleet::pool::Pool;
+use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::salts::MISSING_FACTS_REMEDY;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     let now = Instant::now();
@@ -31,4 +32,16 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
             "give each revision a store or a folder of its own, and restart the engines (docs/engines.md#revisions)";
         findings.add(ERROR, Check::SaltIgnored, problem, change);
     }
+}
+
+pub(super) fn check_facts(worker: &Worker, findings: &mut Findings) {
+    let Some(facts) = worker.missing_facts() else { return };
+    let requests = if worker.salting.meets_other_weights {
+        "no requests"
+    } else {
+        "no requests that need a `cache_salt`"
+    };
+    let problem =
+        format!("it doesn't report {facts}, so it gets {requests}. Without another engine, they get status 503");
+    findings.add(ERROR, Check::SaltIgnored, problem, MISSING_FACTS_REMEDY);
 }

@@ -128,9 +128,11 @@ impl Parsed {
                 .pools()
                 .flat_map(|pool| need.barred(pool).map(move |worker| (pool, worker)))
         };
-        // An engine that hasn't answered yet may serve the request later.
+        // An engine that hasn't answered yet may serve the request later. If it is healthy, no other error would name the cause.
         let is_unread = |worker: &Worker| worker.salting.doubt == Some(Doubt::Unread);
-        let Some((pool, first)) = barred().find(|(_, worker)| !is_unread(worker)) else {
+        let lasting = barred().find(|(_, worker)| !is_unread(worker));
+        let Some((pool, first)) = lasting.or_else(|| barred().find(|(_, worker)| worker.missing_facts().is_some()))
+        else {
             return Ok(());
         };
         // A request without an account is only explained.
