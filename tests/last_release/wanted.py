@@ -97,12 +97,4 @@ WANTED: tuple[Wanted, ...] = (
         )
         for kind in ("throughput", "latency")
     ),
-    Wanted(
-        against="0.10.0",
-        kind="SLO attainment",
-        facts=("lower class", "no TPOT SLO", "DP group"),
-        ground=Ground.SMALL,
-        reason="A lower class gets at most four fifths of a group's time for its TTFT SLO, or it could stop a higher class's responses.",
-        changelog="A lower class that needs more misses its TTFT SLO",
-    ),
 )

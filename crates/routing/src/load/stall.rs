@@ -5,9 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::model::speeds::time_us;
 use crate::{Load, Speeds};
 
-/// A stall is shared if at least this part of it overlaps with the prefills of other ranks.
-const SHARED_MIN: f64 = 0.25;
-
 /// The prefill that a rank could do in parallel with the rest of the DP group, without lengthening or adding steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ParallelPrefill {
@@ -52,12 +49,8 @@ impl DecodeStall {
         work <= self.beside.work.into() && tokens <= self.beside.tokens.into()
     }
 
-    /// Whether the prefills of other ranks hide a notable part of this prefill's stall.
-    pub(crate) fn is_shared(&self, work: u64, tokens: u64) -> bool {
-        let alone = Self {
-            beside: ParallelPrefill::default(),
-            ..*self
-        };
-        self.us(work, tokens) as f64 <= (1.0 - SHARED_MIN) * alone.us(work, tokens) as f64
+    /// Whether a prefill can begin next to those of other ranks.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.is_hidden(1, 1)
     }
 }

@@ -6,8 +6,8 @@
 use crate::Micros;
 
 /// Fewer waiting tokens slow the clock in proportion, because a short prompt mostly waits for steps that would run anyway. On GPUs, an
-/// empty step takes as long as about half of these tokens.
-const STALLING_TOKENS: f64 = 512.0;
+/// empty step takes as long as about a quarter of these tokens.
+const STALLING_TOKENS: f64 = 1_024.0;
 /// At most this much of earlier assumed stalls lies ahead. They would add up without end on a worker that is faster than the model.
 const ASSUMED_AHEAD_MAX: Micros = Micros::from_ms(4_000);
 

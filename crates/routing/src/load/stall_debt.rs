@@ -5,6 +5,7 @@
 //! TTFT SLO is at stake gets more.
 
 use super::meter::Reading;
+use crate::queue::overdue::OVERDUE_PARTS;
 use crate::units::PrefillSize;
 use crate::{Micros, Speeds};
 
@@ -19,17 +20,27 @@ const URGENT_PRICE: f64 = 0.25;
 
 /// Up to this debt, a prompt may join the prefills of other ranks. Each such prompt prolongs the stall, so more could follow without end.
 const JOINING_DEBT_MAX_US: f64 = 1_000_000.0;
+/// Up to this debt, a prompt may do so if it ends before them. Such prompts prolong the stall too, if several routers choose the same rank.
+const HIDING_DEBT_MAX_US: f64 = 2_000_000.0;
 
 /// Which prefills of a class have to wait for its debt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Pause {
+pub(crate) enum Paused {
     #[default]
     None,
-    /// All but those that share a stall with other ranks of a DP group.
+    /// All but those that can begin next to the prefills of other ranks of a DP group.
     NewStalls,
     /// All but those that end before the prefills of other ranks do.
     LongerStalls,
     All,
+}
+
+/// The pause of one class on one worker or DP group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pause {
+    pub(crate) prefills: Paused,
+    /// Whether overdue requests wait too, because they have had their share of the time.
+    pub(crate) binds_overdue: bool,
 }
 
 /// The debt of one class on one worker or DP group.
@@ -43,6 +54,9 @@ pub(crate) struct StallDebt {
     tokens: f64,
     /// Whether any of those prompts is urgent.
     is_urgent: bool,
+    /// The time from which an overdue request may break the pause. The queue's share for such requests is one of all ranks' time. That
+    /// would let single prompts stall a DP group without end, while the debt for them keeps the other ranks idle.
+    next_overdue: Micros,
 }
 
 /// The prefills of a worker or DP group at one moment.
@@ -60,6 +74,7 @@ pub(crate) struct ChargedPrompt {
     pub(crate) size: PrefillSize,
     /// Whether the router won't see the end of the prefill.
     pub(crate) is_hidden: bool,
+    pub(crate) is_overdue: bool,
     /// The routers that send such prompts. A router doesn't know the classes of the others' prefills, and assumes that each sends as much.
     pub(crate) routers: u64,
     /// The expected TTFT with the wait in the queue, and the request's SLO for it.
@@ -82,20 +97,22 @@ impl StallDebt {
             owed_us: -CREDIT_US,
             tokens: 0.0,
             is_urgent: false,
+            next_overdue: Micros(0),
         }
     }
 
-    pub(crate) fn pause(&self, progress: &PrefillProgress<'_>) -> Pause {
+    pub(crate) fn pause(&self, now: Micros, progress: &PrefillProgress<'_>) -> Pause {
         let debt = self.at(progress);
-        if debt.owed_us <= 0.0 {
-            Pause::None
-        } else if debt.owed_us <= JOINING_DEBT_MAX_US {
-            Pause::NewStalls
-        } else if 2.0 * debt.tokens < progress.waiting_tokens as f64 {
-            // The prefills of other classes may leave no time to pay a debt, and yet leave ranks idle.
-            Pause::LongerStalls
-        } else {
-            Pause::All
+        Pause {
+            prefills: match debt.owed_us {
+                ..=0.0 => Paused::None,
+                ..=JOINING_DEBT_MAX_US => Paused::NewStalls,
+                ..=HIDING_DEBT_MAX_US => Paused::LongerStalls,
+                // The prefills of other classes may leave no time to pay a debt, and yet leave ranks idle.
+                _ if 2.0 * debt.tokens < progress.waiting_tokens as f64 => Paused::LongerStalls,
+                _ => Paused::All,
+            },
+            binds_overdue: now < self.next_overdue,
         }
     }
 
@@ -104,6 +121,14 @@ impl StallDebt {
         *self = self.at(progress);
         self.is_urgent = prompt.is_urgent() || (self.is_urgent && self.tokens > 0.0);
         self.tokens += (prompt.size.tokens.0 * prompt.routers) as f64;
+    }
+
+    /// Notes that overdue requests stall the responses for this time, in all routers together. Those that had no need to break the pause
+    /// must not keep an older request waiting without end.
+    pub(crate) fn add_overdue(&mut self, now: Micros, stall_us: u64) {
+        if now >= self.next_overdue {
+            self.next_overdue = now.plus(Micros(stall_us.saturating_mul(OVERDUE_PARTS)));
+        }
     }
 
     /// Cancels the debt for prefills that have stalled nobody. The waiting prompts still count, because a response may begin behind them.
@@ -130,11 +155,10 @@ impl StallDebt {
 
         let free_us = span.took.0 as f64 - stalled_us;
         Self {
-            class: self.class,
             from: progress.reading,
             owed_us: (self.owed_us + own_us - free_us).max(-CREDIT_US),
             tokens: share * waiting_tokens,
-            is_urgent: self.is_urgent,
+            ..*self
         }
     }
 }

@@ -14,7 +14,7 @@ use super::reservations::QueueReservations;
 use super::view::WorkerView;
 use crate::choice::shortlist::SMALL_POOL;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
-use crate::load::stall_debt::Pause;
+use crate::load::stall_debt::Paused;
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::units::Prefills;
 use crate::{IneligibleReason, Micros};
@@ -252,15 +252,15 @@ impl AdmissionCheck<'_> {
     /// The prefills of the request's class have had their share of a worker on which a higher class has responses without a TPOT SLO.
     fn owes_higher_class(&self) -> bool {
         let size = self.request.size;
-        let joins = self.worker.load.group.waiting > 0;
-        let is_paused = match self.worker.slack_budget.pause {
-            Pause::None => false,
+        let pause = self.worker.slack_budget.pause;
+        let is_paused = match pause.prefills {
+            Paused::None => false,
             // By itself, the prompt would stall the group for longer.
-            Pause::NewStalls => !joins || !self.worker.stall().is_shared(size.work, size.new_tokens.into()),
-            Pause::LongerStalls => !joins || !self.worker.stall().is_hidden(size.work, size.new_tokens.into()),
-            Pause::All => true,
+            Paused::NewStalls => !self.worker.stall().is_shared(),
+            Paused::LongerStalls => !self.worker.stall().is_hidden(size.work.max(1), size.new_tokens.into()),
+            Paused::All => true,
         };
-        is_paused && self.computes_prompt() && !self.request.precedence.is_starved
+        is_paused && self.computes_prompt() && (pause.binds_overdue || !self.request.precedence.is_starved)
     }
 
     /// The prefill would put any response of a higher class at risk, or more responses of the same class than the

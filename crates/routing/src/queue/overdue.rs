@@ -5,7 +5,7 @@ use super::fit::Contention;
 use crate::Micros;
 
 /// Overdue requests get a tenth of the engines' time.
-const PARTS: u64 = 10;
+pub(crate) const OVERDUE_PARTS: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct OverdueShare {
@@ -26,7 +26,7 @@ impl OverdueShare {
 
     /// Records the dispatch of an overdue request with an estimated `engine_us`.
     pub(super) fn on_taken(&mut self, now: Micros, engine_us: u64) {
-        (self.taken, self.price_us, self.paid_us) = (now, PARTS * engine_us, 0);
+        (self.taken, self.price_us, self.paid_us) = (now, OVERDUE_PARTS * engine_us, 0);
     }
 
     /// Credits the engine time of a finished request that was dispatched in order. The estimate would overpay if the
@@ -41,9 +41,9 @@ impl OverdueShare {
         if used_us > expected_us {
             let owed_us = self.price_us.saturating_sub(self.paid_us);
             (self.taken, self.paid_us) = (now, 0);
-            self.price_us = owed_us.saturating_add((PARTS - 1) * (used_us - expected_us).min(TIME_MAX_US));
+            self.price_us = owed_us.saturating_add((OVERDUE_PARTS - 1) * (used_us - expected_us).min(TIME_MAX_US));
         } else {
-            self.price_us = self.price_us.saturating_sub(PARTS * (expected_us - used_us));
+            self.price_us = self.price_us.saturating_sub(OVERDUE_PARTS * (expected_us - used_us));
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::queue::{pool::Dispatch, view::View};
 use crate::scaling::lending::PromptUse;
 use crate::units::PrefillSize;
 use crate::working_set::gate::capacity_of;
-use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState, Work};
+use crate::{Decision, Exit, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState, Work};
 
 /// Longest time from a prompt's first token until a healthy index shows the blocks.
 const EVENT_DELAY_MAX: Micros = Micros::from_ms(400);
@@ -192,6 +192,7 @@ impl Routing {
             class: slos.class,
             size,
             is_hidden: !request.streamed && decodes_here,
+            is_overdue: dispatch.is_some_and(|dispatch| dispatch.exit == Exit::Overdue),
             routers: self.fleet.routers_of_class(request.pool, slos.class),
             ttft: (now.since(dispatch.map_or(now, |dispatch| dispatch.arrived))).plus(choice.terms.ttft()),
             ttft_slo: dispatch.and_then(|dispatch| dispatch.claim.ttft_slo),

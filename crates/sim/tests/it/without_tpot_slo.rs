@@ -235,6 +235,22 @@ fn chat_keeps_a_fifth_next_to_a_class_that_misses_its_slo() {
     }));
 }
 
+/// After 30 s, the class has overdue requests. One after another, they would stall the whole group and use only one rank.
+#[test]
+fn overdue_requests_leave_their_class_all_ranks() {
+    judge([(1, 20.0), (1, 40.0), (3, 40.0)].map(|(routers, per_s)| {
+        let case = Case {
+            routers,
+            ..with_ttft_slo(8, per_s)
+        };
+        let [_, throughput] = case.ratios();
+        (
+            throughput >= 0.6,
+            format!("{per_s} requests a second through {routers} routers: {throughput:.2} of their throughput"),
+        )
+    }));
+}
+
 /// A pause makes a lent group seem idle. Chats that went there would keep the job paused, and wait for its long steps.
 #[test]
 fn chat_stays_off_lent_groups() {

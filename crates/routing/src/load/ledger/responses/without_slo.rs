@@ -5,7 +5,8 @@ use smallvec::SmallVec;
 use super::super::{FRAME_TTL, Ledger, ReservationId};
 use crate::ids::Slot;
 use crate::load::concurrency::PIPELINE_DEPTH_MIN;
-use crate::load::stall_debt::{ChargedPrompt, Pause, PrefillProgress, StallDebt};
+use crate::load::stall::DecodeStall;
+use crate::load::stall_debt::{ChargedPrompt, Pause, Paused, PrefillProgress, StallDebt};
 use crate::model::speeds::time_us;
 use crate::{Micros, Slack, Speeds};
 
@@ -60,6 +61,7 @@ impl Ledger {
     pub(crate) fn add_stall_debt(&mut self, now: Micros, slot: Slot, speeds: &Speeds, prompt: &ChargedPrompt) {
         let progress = self.prefill_progress(now, slot, speeds);
         let stalls_higher_class = self.highest_without_slo(slot) > Some(prompt.class);
+        let load = self.load(now, slot);
 
         let debts = &mut self.without_slo_mut(self.ranks(&slot)[0]).debts;
         let known = debts.iter().position(|debt| debt.class == prompt.class);
@@ -70,9 +72,12 @@ impl Ledger {
         debts[at].add(&progress, prompt);
         if !stalls_higher_class {
             debts[at].cancel();
+        } else if prompt.is_overdue {
+            let stall_us = DecodeStall::at(speeds, &load).us(prompt.size.work.0, prompt.size.tokens.0);
+            debts[at].add_overdue(now, stall_us.saturating_mul(prompt.routers));
         }
 
-        let waiting_tokens = self.load(now, slot).prefill_tokens().0 + prompt.size.tokens.0;
+        let waiting_tokens = load.prefill_tokens().0 + prompt.size.tokens.0;
         self.worker_mut(slot).meter.stalls.set_waiting(now, waiting_tokens);
         if prompt.is_hidden {
             self.assume_stall(now, slot, speeds, prompt.size.work.0);
@@ -104,8 +109,8 @@ impl Ledger {
         let Some(own) = self.without_slo(lead) else { return };
         let highest = self.highest_without_slo(lead);
         let lower = own.debts.iter().filter(|debt| Some(debt.class) < highest);
-        let pauses = lower.map(|debt| (debt.class, debt.pause(&self.prefill_progress(now, lead, speeds))));
-        self.without_slo_mut(lead).paused = pauses.filter(|(_, pause)| *pause != Pause::None).collect();
+        let pauses = lower.map(|debt| (debt.class, debt.pause(now, &self.prefill_progress(now, lead, speeds))));
+        self.without_slo_mut(lead).paused = pauses.filter(|(_, pause)| pause.prefills != Paused::None).collect();
     }
 
     /// A class's pause on a worker, by the last review. A class pauses with the higher ones, because it would otherwise overtake them.
@@ -114,7 +119,10 @@ impl Ledger {
             .without_slo(self.ranks(&slot)[0])
             .map_or(&[][..], |own| &own.paused);
         let binding = paused.iter().filter(|(theirs, _)| *theirs >= class);
-        binding.map(|(_, pause)| *pause).max().unwrap_or_default()
+        binding.fold(Pause::default(), |all, (theirs, pause)| Pause {
+            prefills: all.prefills.max(pause.prefills),
+            binds_overdue: all.binds_overdue || (*theirs == class && pause.binds_overdue),
+        })
     }
 
     /// The highest class among the responses without a TPOT SLO that a prefill on this worker stalls, of all routers.
