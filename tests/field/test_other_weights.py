@@ -1,5 +1,7 @@
 """No request gets the KV blocks or the answers of other weights: from a store, from a prefill engine, or from another adapter."""
 
+import signal
+
 import client
 import pytest
 from client_names import key_of, tenants
@@ -101,6 +103,29 @@ def test_new_version_of_the_weights_gets_a_new_salt(today: Testbed, has_agent: b
     wait_until("the salt changes", lambda: salt_at(mock, router) not in (before, None))
 
 
+def test_weights_of_an_earlier_run_give_way_to_those_that_the_agent_has_read(today: Testbed) -> None:
+    mock, index, version = vllm(MOONCAKE), today.index(), {"weight_version": "1"}
+    mock.routes["/weight_info"] = lambda _: Reply(200, version)
+    agent = today.agent(index, [{"url": mock.url, "events": "off"}])
+    router = today.router_of(index, [mock])
+    before = salt_at(mock, router)
+
+    mock.intercept = lambda _: CUT
+    wait_until("the router finds the engine down", lambda: not router.reaches([mock]))
+
+    # Only the agent reads the weights of the next run.
+    router.role.signal(signal.SIGSTOP)
+    version["weight_version"] = "next-run"
+    mock.intercept = lambda _: None
+    wait_until("the agent registers the weights", lambda: "next-run" in str(today.workers(index)))
+    agent.kill()
+    mock.routes["/weight_info"] = lambda _: Reply(503)
+    router.role.signal(signal.SIGCONT)
+
+    router.wait_for([mock])
+    wait_until("the salt changes", lambda: salt_at(mock, router) not in (before, None))
+
+
 def test_engine_that_is_too_busy_to_show_its_cache_gets_no_tenant(today: Testbed) -> None:
     mock = vllm(LMCACHE)
     page, mock.routes["/metrics"] = mock.routes["/metrics"], lambda _: Reply(503)
@@ -172,8 +197,8 @@ def test_engine_without_a_store_need_not_name_its_weights(today: Testbed) -> Non
     assert not missing_reports(router)
 
 
-@pytest.mark.parametrize(("restarts", "status"), [(True, 503), (False, 200)])
-def test_settings_of_an_earlier_run_admit_no_tenant(today: Testbed, restarts: bool, status: int) -> None:
+@pytest.mark.parametrize(("restarts", "failure", "status"), [(True, 503, 503), (True, 500, 503), (False, 503, 200), (False, 500, 200)])
+def test_settings_of_an_earlier_run_admit_no_tenant(today: Testbed, restarts: bool, failure: int, status: int) -> None:
     """The engine may have restarted with a cache that ignores the salt."""
     mock = vllm()
     router = today.router([mock], tenant=tenants(today.folder))
@@ -182,7 +207,7 @@ def test_settings_of_an_earlier_run_admit_no_tenant(today: Testbed, restarts: bo
         mock.intercept = lambda _: CUT
         wait_until("the router finds the engine down", lambda: not router.reaches([mock]))
 
-    mock.routes["/metrics"] = lambda _: Reply(503)
+    mock.routes["/metrics"] = lambda _: Reply(failure)
     mock.seen.clear()
     mock.intercept = lambda _: None
     wait_until("the router asks twice", lambda: sum(request.path == "/metrics" for request in mock.seen) >= 2)

@@ -54,7 +54,9 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     }
     let present = Present::read(&api, engine.engine_type()).await;
     let lacks_present = present.is_err() && (engine.is_down() || engine.served().is_none_or(|old| old.lacks_present));
-    let present = present.unwrap_or_else(|_| engine.served().unwrap_or_default().present.clone());
+    // An engine that was down may have restarted with other weights.
+    let known = engine.served().filter(|_| !lacks_present).unwrap_or_default();
+    let present = present.unwrap_or_else(|_| known.present.clone());
     let adapters = models.adapters.into_iter().map(|adapter| {
         let path = adapter.path;
         (adapter.name, Loaded { path, since_ms: 0 })
@@ -83,10 +85,7 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
     let read = settings(engine, upstream, needs_sizes)
         .await
         .inspect_err(|error| tracing::debug!(engine = engine.url, %error, "the engine doesn't report its settings"));
-    let unanswered = read
-        .as_ref()
-        .err()
-        .filter(|error| is_unanswered::<EngineApi<'_>>(error));
+    let unanswered = read.as_ref().err().filter(|error| hides_settings(error));
     let has_changed = engine.set_unread_settings(unanswered.map(ToString::to_string));
     let Ok(mut settings) = read else {
         return has_changed;
@@ -103,6 +102,11 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
         };
     }
     engine.set_settings(settings) || has_changed
+}
+
+/// Whether the engine has the route, or may have it. Its settings could then show a cache that ignores the salt.
+fn hides_settings(error: &ReadError<RouteError>) -> bool {
+    is_unanswered::<EngineApi<'_>>(error) || matches!(error, ReadError::Request(RouteError::Status { status: 500, .. }))
 }
 
 pub(crate) async fn settings(
@@ -132,7 +136,7 @@ async fn version_and_reuse(engine: &Engine, api: &EngineApi<'_>) -> Result<Setti
     let mut settings = settings?;
     settings.cache = match page.map_err(ReadError::Request) {
         Ok(page) => CacheFacts::of_reuse(&page.unwrap_or_default()),
-        Err(error) if is_unanswered::<EngineApi<'_>>(&error) => return Err(error),
+        Err(error) if hides_settings(&error) => return Err(error),
         Err(_) => engine.settings().unwrap_or_default().cache.clone(),
     };
     Ok(settings)
