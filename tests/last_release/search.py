@@ -24,7 +24,7 @@ from wanted import WANTED, Wanted
 
 RELEASES: tuple[str, ...] = runpy.run_path(str(ROOT / "tests/fixtures/releases.py"))["RELEASES"]
 # Seeds that have found a fault.
-FOUND_REPLAYS = 491709771, 420035707, 420036205, 405839, 746641, 746960, 2000746
+FOUND_REPLAYS = 491709771, 420035707, 420036205, 405839, 746641, 746960, 747577, 2000746
 FOUND_KEYS = 395912353, 327500448, 327500509, 327500517, 327500598
 # Each engine family and gateway. A load of agents takes a minute for each variant, so only searches have it.
 APPLICATIONS = 0, 1, 2, 3, 5, 6, 11

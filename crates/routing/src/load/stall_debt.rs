@@ -6,6 +6,7 @@
 
 use super::meter::Reading;
 use crate::queue::overdue::OVERDUE_PARTS;
+use crate::queue::pool::PATIENCE;
 use crate::units::PrefillSize;
 use crate::{Micros, Speeds};
 
@@ -13,6 +14,9 @@ use crate::{Micros, Speeds};
 const CREDIT_US: f64 = 300_000.0;
 /// A prompt that waits for a slot or for memory stalls nobody meanwhile. It counts with at most this multiple of its estimated time.
 const HELD_UP_FACTOR: f64 = 4.0;
+/// The same for the prompts of other classes. If they always waited for memory, no debt would ever be paid. An error of the estimate matters
+/// less here, because the class's own prefills still count.
+const OTHERS_HELD_UP_FACTOR: f64 = 1.25;
 /// A prompt is urgent if its first token takes this share of its TTFT SLO. The rest of the SLO is for a further pause and a burst.
 const URGENT_FROM: f64 = 0.3;
 /// Urgent prompts count with this share of their time. So their class gets at most four fifths of the time that other prefills leave.
@@ -123,11 +127,13 @@ impl StallDebt {
         self.tokens += (prompt.size.tokens.0 * prompt.routers) as f64;
     }
 
-    /// Notes that overdue requests stall the responses for this time, in all routers together. Those that had no need to break the pause
-    /// must not keep an older request waiting without end.
-    pub(crate) fn add_overdue(&mut self, now: Micros, stall_us: u64) {
-        if now >= self.next_overdue {
-            self.next_overdue = now.plus(Micros(stall_us.saturating_mul(OVERDUE_PARTS)));
+    /// Follows [`Self::add`]. `overdue_us` is the stall by such prompts of all routers if the prompt is overdue, and else 0.
+    pub(crate) fn delay_overdue(&mut self, now: Micros, overdue_us: u64) {
+        if self.owed_us <= 0.0 {
+            // Pauses end by themselves, and the oldest request then goes first.
+            self.next_overdue = now.plus(PATIENCE);
+        } else if now >= self.next_overdue {
+            self.next_overdue = now.plus(Micros(overdue_us.saturating_mul(OVERDUE_PARTS)));
         }
     }
 
@@ -145,18 +151,29 @@ impl StallDebt {
 
         let stalled_us = progress.reading.stalled_us_since(&self.from);
         let mut own_us = share * stalled_us;
+        let mut free_us = span.took.0 as f64 - stalled_us;
         if span.was_held_up {
-            let estimated_us = self.tokens * f64::from(progress.speeds.prefill_ns_per_token) * 1e-3;
-            own_us = own_us.min(HELD_UP_FACTOR * estimated_us);
+            let token_us = f64::from(progress.speeds.prefill_ns_per_token) * 1e-3;
+            own_us = own_us.min(HELD_UP_FACTOR * self.tokens * token_us);
+
+            let done_work =
+                span.prefill_tokens + span.prefill_pairs / f64::from(progress.speeds.attention_tokens.max(1));
+            let experts_us = span.expert_tokens * f64::from(progress.speeds.expert_ns_per_token) * 1e-3;
+            let computing_us = OTHERS_HELD_UP_FACTOR * (done_work * token_us + experts_us);
+            free_us += (1.0 - share) * (stalled_us - computing_us).max(0.0);
         }
         if self.is_urgent {
             own_us *= URGENT_PRICE;
         }
 
-        let free_us = span.took.0 as f64 - stalled_us;
+        let mut owed_us = (self.owed_us + own_us - free_us).max(-CREDIT_US);
+        if share < 0.5 {
+            // Throughout another class's peak, a debt would grow that stops this class for minutes afterwards.
+            owed_us = owed_us.min(self.owed_us.max(HIDING_DEBT_MAX_US));
+        }
         Self {
             from: progress.reading,
-            owed_us: (self.owed_us + own_us - free_us).max(-CREDIT_US),
+            owed_us,
             tokens: share * waiting_tokens,
             ..*self
         }

@@ -251,6 +251,17 @@ fn overdue_requests_leave_their_class_all_ranks() {
     }));
 }
 
+/// During the peak, the lower class's short prompts run next to the long ones, and no time is free to pay a debt.
+#[test]
+fn peak_of_a_higher_class_leaves_no_long_pause() {
+    let mut case = with_ttft_slo(8, 0.0);
+    case.job = Client::new(Claim::default(), Arrivals::Waves(12.0, seconds(90)), 1_000, 2);
+    let peak = Client::new(case.chat.claim, Arrivals::Waves(0.6, seconds(90)), 20_000, 2);
+    let later = Client::new(case.job.claim, Arrivals::Random(1.0), 200, 2).after(seconds(105));
+    let ttft_s = case.run(&[case.chat, peak, case.job, later]).of(3).first_token_s(0.9);
+    assert!(ttft_s <= 1.0, "{ttft_s}");
+}
+
 /// A pause makes a lent group seem idle. Chats that went there would keep the job paused, and wait for its long steps.
 #[test]
 fn chat_stays_off_lent_groups() {

@@ -72,10 +72,10 @@ impl Ledger {
         debts[at].add(&progress, prompt);
         if !stalls_higher_class {
             debts[at].cancel();
-        } else if prompt.is_overdue {
-            let stall_us = DecodeStall::at(speeds, &load).us(prompt.size.work.0, prompt.size.tokens.0);
-            debts[at].add_overdue(now, stall_us.saturating_mul(prompt.routers));
         }
+        let stall_us = || DecodeStall::at(speeds, &load).us(prompt.size.work.0, prompt.size.tokens.0);
+        let overdue_us = if prompt.is_overdue { stall_us() } else { 0 };
+        debts[at].delay_overdue(now, overdue_us.saturating_mul(prompt.routers));
 
         let waiting_tokens = load.prefill_tokens().0 + prompt.size.tokens.0;
         self.worker_mut(slot).meter.stalls.set_waiting(now, waiting_tokens);
