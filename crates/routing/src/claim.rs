@@ -2,6 +2,11 @@
 
 use crate::Micros;
 
+/// Wait after which a request is overdue. A request that is late for the TTFT SLO is overdue too.
+pub(crate) const PATIENCE: Micros = Micros::from_ms(30_000);
+/// Overdue requests get a tenth of the engines' time.
+pub(crate) const OVERDUE_PARTS: u64 = 10;
+
 /// A request's tenant, priority class, SLOs and wait limits. Times count from the request's arrival.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Claim {

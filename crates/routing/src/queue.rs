@@ -20,7 +20,7 @@ mod hint;
 pub(crate) mod limits;
 pub(crate) mod line;
 pub(crate) mod outcome;
-pub(crate) mod overdue;
+mod overdue;
 pub(crate) mod pool;
 pub(crate) mod reservations;
 pub(crate) mod scan;

@@ -5,8 +5,7 @@
 //! TTFT SLO is at stake gets more.
 
 use super::meter::Reading;
-use crate::queue::overdue::OVERDUE_PARTS;
-use crate::queue::pool::PATIENCE;
+use crate::claim::{OVERDUE_PARTS, PATIENCE};
 use crate::units::PrefillSize;
 use crate::{Micros, Speeds};
 

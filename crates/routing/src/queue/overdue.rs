@@ -3,9 +3,7 @@
 use super::entry::TIME_MAX_US;
 use super::fit::Contention;
 use crate::Micros;
-
-/// Overdue requests get a tenth of the engines' time.
-pub(crate) const OVERDUE_PARTS: u64 = 10;
+use crate::claim::OVERDUE_PARTS;
 
 #[derive(Debug, Default)]
 pub(super) struct OverdueShare {

@@ -15,10 +15,9 @@ use super::overdue::OverdueShare;
 use super::reservations::QueueReservations;
 use super::scan::{Scan, Waiting};
 use super::view::{View, WorkerView};
+use crate::claim::PATIENCE;
 use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId, Refusal, RequestFacts};
 
-/// Wait after which a request is overdue. A request that is late for the TTFT SLO is overdue too.
-pub(crate) const PATIENCE: Micros = Micros::from_ms(30_000);
 /// Prompts that are exempt from the hold for the working set get at most 1/32 of the engines' time.
 const SPARED_PARTS: u64 = 32;
 /// A request avoids workers with a first probe for at most this time, because the adapter or the cached prefix may be
