@@ -10,7 +10,7 @@
 name: cairn
 
 x-cairn: &cairn
-  image: ${CAIRN_IMAGE:-cairn:0.11.0}
+  image: ${CAIRN_IMAGE:-cairn:0.12.0}
   network_mode: host
   restart: unless-stopped
   read_only: true

@@ -326,7 +326,7 @@ fn doctor_reports_a_router_with_another_history() {
 #[test]
 #[ignore = "needs releases"]
 fn restore_works_with_the_last_release_needs_releases() {
-    let released = fixture("CAIRN_RELEASES").join("cairn-fe0b381");
+    let released = fixture("CAIRN_RELEASES").join("cairn-fcffbd0");
     let this = PathBuf::from(CAIRN);
     for (index, router) in [(&released, &this), (&this, &released)] {
         let mut site = Site::of_programs(1, index, router);

@@ -52,7 +52,7 @@ async fn follow(address: &str, view: &View) -> tonic::Streaming<v1::FeedFrame> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn rolling_upgrade_and_back_lose_no_batch_needs_releases() {
-    let previous = fixture("CAIRN_RELEASES").join("cairn-fe0b381");
+    let previous = fixture("CAIRN_RELEASES").join("cairn-fcffbd0");
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = nodes(directory.path());
     nodes.iter_mut().for_each(|node| node.start_release(&previous));
