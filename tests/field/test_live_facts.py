@@ -148,7 +148,8 @@ def test_adapter_that_is_replaced_on_an_engine_stays(today):
     assert router.complete({"model": "policy", "prompt": "a"}).status == 200
     load(engines[0], "policy", "/adapters/v3")
     today.eventually("the finding", 0, lambda: "adapter_versions" in str(router.status()["findings"]), pause=1)
-    assert router.complete({"model": "policy", "prompt": "a"}).json()["error"]["code"] == "adapter_conflict"
+    served = {router.complete({"model": "policy", "prompt": str(at)}, {"x-cairn-debug": "1"}).headers["x-cairn-worker"] for at in range(8)}
+    assert served == {f"{engines[0].url}#0"}
     assert paths(engines) == ["/adapters/v3", "/adapters/v2"]
 
 

@@ -15,6 +15,7 @@ EMBEDDINGS = "/v1/embeddings"
 # vLLM ignores the salt at this path.
 SPEECH = "/v1/audio/speech"
 MOONCAKE = "# TYPE vllm:mooncake_store_operation_total counter\n"
+NAMED = {"events": "off", "revision": "v1"}
 LMCACHE = "lmcache:num_hit_tokens_total 0.0\n"
 
 
@@ -75,8 +76,8 @@ def test_store_that_an_engine_shows_keeps_paths_apart(today: Testbed, family: st
 
 def test_new_path_gets_its_salt_while_the_agent_is_down(today: Testbed) -> None:
     mock, renewed, index = vllm(MOONCAKE, "/old/m"), vllm(MOONCAKE, "/new/m"), today.index()
-    expected = salt_at(renewed, today.cluster([renewed], [{"events": "off"}]))
-    agent = today.agent(index, [{"url": mock.url, "events": "off"}])
+    expected = salt_at(renewed, today.cluster([renewed], [NAMED]))
+    agent = today.agent(index, [{"url": mock.url, **NAMED}])
     router = today.router_of(index, [mock])
     before = salt_at(mock, router)
     agent.kill()
@@ -241,7 +242,7 @@ def test_new_weights_next_to_a_directory_get_a_salt_with_the_next_check(today: T
 
 def test_declared_store_counts_like_one_that_the_engine_shows(today: Testbed) -> None:
     mocks = [vllm(path="/old/m"), vllm(path="/new/m"), vllm(path="/new/m")]
-    router = today.cluster(mocks, [{"events": "off", "unindexed_store": has_store} for has_store in (True, True, False)])
+    router = today.cluster(mocks, [{**NAMED, "unindexed_store": has_store} for has_store in (True, True, False)])
     while not all(mock.completions() for mock in mocks):
         sent = sum(len(mock.completions()) for mock in mocks)
         assert sent < 200 and router.complete(BODY | {"prompt": str(sent)}).status == 200
@@ -291,7 +292,7 @@ def test_passed_requests_share_no_salt_between_revisions(today: Testbed, engine,
 )
 def test_passed_requests_share_no_salt_between_pools(today: Testbed, first: str, path: str, count: int) -> None:
     other = OtherRouter(lambda _: Reply(200, {"choices": []}))
-    sections = [{"events": "off", "pool": name} for name in ("blue", "green")]
+    sections = [{**NAMED, "pool": name} for name in ("blue", "green")]
     router = today.cluster([vllm(first, path), vllm(MOONCAKE, "/new/m")], sections, policy="pass-through", pass_through_url=other.url)
     salts = {salt_at(other, router) for _ in range(3)}
     assert None not in salts and len(salts) == count
@@ -322,14 +323,3 @@ def test_engines_without_agents_pair_only_with_their_path(today: Testbed, agents
     wait_until("the router has read both engines", lambda: router.reaches([prefill, decode]))
     assert router.complete(BODY).status == status
     assert len(decode.completions()) == (status == 200)
-
-
-@pytest.mark.parametrize("policy", ["kv", "pass-through"])
-def test_adapter_from_two_paths_is_rejected(today: Testbed, policy: str) -> None:
-    other = OtherRouter(lambda _: Reply(200, {"choices": []}))
-    engines = [vllm(adapters={"x": f"/adapters/{version}", "y": "/y"}) for version in ("v1", "v2")]
-    settings = {"pass_through_url": other.url} if policy == "pass-through" else {}
-    router = today.router(engines, policy=policy, **settings)
-    response = router.complete(BODY | {"model": "x"})
-    assert (response.status, code(response)) == (503, "adapter_conflict")
-    assert [router.complete(BODY | {"model": name}).status for name in ("m", "y")] == [200, 200]

@@ -17,6 +17,7 @@ LONGER = 3 * len(DOCUMENT)
 REQUESTS = 16
 # The threshold of the alert `CairnPredictionsWrong`.
 DRIFT_MAX = 0.2
+NAMED = {"revision": "v1"}
 
 
 def vllm(metrics: str = "") -> MockEngine:
@@ -26,9 +27,9 @@ def vllm(metrics: str = "") -> MockEngine:
 
 # The engine, and its settings in the agent.
 WITH_STORE = {
-    "sglang": lambda: (sglang(version="1.0.1", hicache_storage_backend="mooncake"), {}),
-    "vllm": lambda: (vllm("# TYPE vllm:mooncake_store_operation_total counter\n"), {}),
-    "setting": lambda: (vllm(), {"unindexed_store": True}),
+    "sglang": lambda: (sglang(version="1.0.1", hicache_storage_backend="mooncake"), NAMED),
+    "vllm": lambda: (vllm("# TYPE vllm:mooncake_store_operation_total counter\n"), NAMED),
+    "setting": lambda: (vllm(), {"unindexed_store": True, **NAMED}),
 }
 
 

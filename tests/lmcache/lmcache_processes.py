@@ -108,7 +108,7 @@ class MainSetUp:
         agent = self.cluster.agent
         agent.stop()
         with open(agent.command[-1], "a") as config:
-            config.writelines(f'[[engine]]\nurl = "{engine.url}"\n' for engine in engines)
+            config.writelines(f'[[engine]]\nurl = "{engine.url}"\nrevision = "v1"\n' for engine in engines)
         agent.start()
         self.cluster.engines = engines
         self.cluster.wait()

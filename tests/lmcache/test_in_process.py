@@ -12,22 +12,17 @@ from testkit import cairn_binary, wait_until
 CHUNKS = 8
 
 
-@pytest.fixture(params=["redis", "valkey"])
-def scheme(request):
-    return request.param
-
-
 @pytest.fixture(scope="module", params=[*(pytest.param(older, marks=pytest.mark.soak) for older in VERSIONS[:-1]), VERSIONS[-1]])
 def engine(request, start):
     return start(KvEngine(request.param))
 
 
 @pytest.fixture
-def tier(engine, scheme, tmp_path):
+def tier(engine, tmp_path):
     """A tier with prompts 1 and 2. The engine's buffers have the bytes of prompt 2."""
     tier = FaultyTier(tmp_path)
     try:
-        engine.call("connect", f"{scheme}://127.0.0.1:{tier.relay_port}")
+        engine.call("connect", f"redis://127.0.0.1:{tier.relay_port}")
         for prompt in (1, 2):
             engine.call("store", prompt, CHUNKS)
         assert engine.load(2, CHUNKS) == CHUNKS
@@ -59,14 +54,15 @@ def test_rejected_set_harms_no_other_chunk(engine, tier):
     assert engine.load(3, CHUNKS) < CHUNKS
 
 
-def test_client_with_a_handshake_is_not_reported(tier):
+def test_client_that_stores_pairs_is_not_reported(tier):
     assert tier.client.info()["lmcache_resp_url_clients"] == 0
 
 
-def test_native_client_gets_no_chunk_and_is_reported(engine, tmp_path):
+@pytest.mark.parametrize("scheme", ["resp", "valkey"])
+def test_unsafe_client_gets_no_chunk_and_is_reported(engine, scheme, tmp_path):
     tier = FaultyTier(tmp_path)
     try:
-        engine.call("connect", f"resp://127.0.0.1:{tier.relay_port}")
+        engine.call("connect", f"{scheme}://127.0.0.1:{tier.relay_port}")
         engine.call("store", 1, CHUNKS)
         assert (engine.load(1, CHUNKS), tier.client.dbsize()) == (0, 0)
         assert tier.client.info()["lmcache_resp_url_clients"] > 0

@@ -52,7 +52,7 @@ class Test:
             stores = call_json(self.cluster.agent_url + "/status").get("stores", {})
             pools = [pool for store in stores.values() for pool in store["pools"].values()]
             chunks = sum(pool["chunks"] for pool in pools)
-            return chunks == self.store.call(b"DBSIZE") and not any(pool["pending"] or pool["unacked"] for pool in pools)
+            return 2 * chunks == self.store.call(b"DBSIZE") and not any(pool["pending"] or pool["unacked"] for pool in pools)
 
         wait_until("the agent to report all chunks", is_reported)
         self.events.settle()

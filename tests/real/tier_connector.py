@@ -1,6 +1,6 @@
 """A KV connector for vLLM on CPU that stands in for LMCache's in-process one, which LMCache 0.5.6 lacks for CPU ("No supported cpu connector found").
 
-It stores and loads whole chunks of prompts in a Redis-compatible store, under the keys that LMCache's connector for `resp://` uses with its
+It stores and loads whole chunks of prompts in a Redis-compatible store, under the keys that LMCache's connector for `redis://` uses with its
 default settings (`chunk_size` 256, hash `builtin`). So the index, the agent and the routers see what they see with LMCache.
 
 Use: PYTHONPATH=tests/real PYTHONHASHSEED=0 ... --kv-transfer-config '{"kv_connector": "TierConnector", "kv_role": "kv_both",
@@ -83,7 +83,7 @@ class TierConnector(KVConnectorBase_V1):
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
         tokens = list(request.prompt_token_ids or [])
         keys = self.keys(tokens)
-        stored = next((at for at, key in enumerate(keys) if not self.store.call(b"EXISTS", key)), len(keys))
+        stored = next((at for at, key in enumerate(keys) if not self.store.call(b"EXISTS", key + b"metadata")), len(keys))
         self.prompts[request.request_id] = Prompt(keys, stored)
         # The engine computes at least the last token.
         usable = min(stored, (len(tokens) - 1) // CHUNK) * CHUNK
@@ -142,7 +142,7 @@ class TierConnector(KVConnectorBase_V1):
         layers = {name: getattr(layer, "kv_cache", None) for name, layer in forward_context.no_compile_layers.items()}
         names = sorted(name for name, cache in layers.items() if cache is not None)
         for chunk in work.load:
-            value = self.store.call(b"GET", chunk.key)
+            value = self.store.call(b"GET", chunk.key + b"kv_bytes")
             if not isinstance(value, bytes):
                 raise RuntimeError("the store has evicted a chunk between EXISTS and GET")
             size = len(value) // len(names)
@@ -166,4 +166,5 @@ class TierConnector(KVConnectorBase_V1):
             return
         for chunk in work.store:
             parts = [self.layers[name][chunk.blocks].contiguous().view(torch.uint8) for name in sorted(self.layers)]
-            self.store.call(b"SET", chunk.key, b"".join(part.numpy().tobytes() for part in parts))
+            self.store.call(b"SET", chunk.key + b"kv_bytes", b"".join(part.numpy().tobytes() for part in parts))
+            self.store.call(b"SET", chunk.key + b"metadata", b"shape")

@@ -2,6 +2,7 @@
 
 mod liveness;
 mod ranks;
+mod runs;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use crate::source::SourceContext;
 
 use liveness::Liveness;
 use ranks::Ranks;
+use runs::Runs;
 
 /// Delays between attempts while discovery fails.
 const DISCOVERY_FIRST: Duration = Duration::from_millis(200);
@@ -82,6 +84,7 @@ struct EngineTask {
     /// When a connection to the engine last failed, or when this task began.
     reachable_since: Instant,
     liveness: Liveness,
+    runs: Runs,
     stale_load: StaleLoad,
     /// Number of load reports so far.
     count: u64,
@@ -115,6 +118,7 @@ impl EngineTask {
             is_unreachable: false,
             reachable_since: Instant::now(),
             liveness: Liveness::new(Instant::now()),
+            runs: Runs::default(),
             stale_load: StaleLoad::default(),
             count: 0,
             last_error: None,
@@ -189,6 +193,7 @@ impl EngineTask {
             }
         };
         self.liveness.answered(Instant::now(), events);
+        self.runs.answered(Instant::now(), metrics.run());
         self.stale_load
             .clear(Instant::now().into_std(), engine_type, &mut metrics);
         // The engine has just answered, so a missing response to this request only means that the engine is busy.
@@ -220,6 +225,7 @@ impl EngineTask {
             self.reachable_since = Instant::now();
         }
         self.up = false;
+        self.runs.interrupted();
         self.last_error = Some(error);
         self.context.metrics.engine_up.get_or_create(&self.label).set(0);
         self.set_asleep(false);
@@ -271,6 +277,7 @@ impl EngineTask {
             prefix_hits: metrics.prefix_hits,
             age_ms: 0,
             release: cairn_telemetry::RELEASE.to_owned(),
+            run: self.runs.present(),
             processed_tokens: metrics.processed_tokens,
             generated_tokens: metrics.generated_tokens,
             max_model_len: self
@@ -377,7 +384,12 @@ async fn find(
     before: Option<Settings>,
 ) -> Result<Found, DiscoveryError> {
     reject_link_local(&http, config).await?;
-    let facts = discover(&http, config, before.as_ref()).await?;
+    let mut facts = discover(&http, config, before.as_ref()).await?;
+    if !facts.revision.name.is_empty() {
+        let post = |path, body| http.serves(path, body);
+        let (settings, model) = (&mut facts.settings, &facts.models[0]);
+        settings.test_connector(&http, model, before.as_ref(), post).await;
+    }
     let advertised = advertiser.reachable_url(config).await?;
     Ok(Found {
         facts,

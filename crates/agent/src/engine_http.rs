@@ -17,6 +17,8 @@ use crate::access::{AccessFiles, FileError};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a request that the engine answers between two scheduler steps, which can take many seconds.
 const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(25);
+/// Timeout of an idle engine's first request, which may compile a kernel.
+const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a JSON response. `/server_info`, which lists every flag, has some tens of KiB.
 const MAX_JSON_BYTES: usize = 4 << 20;
 /// Maximum size of a metrics page. Pages of large engines have about 1 MiB.
@@ -191,6 +193,17 @@ impl EngineHttp {
             rank,
         };
         self.read_json(limit, call).await
+    }
+
+    /// Whether the engine serves a request of one token. A paused engine doesn't.
+    pub(crate) async fn serves(&self, path: &str, body: String) -> bool {
+        let call = Call {
+            method: Method::POST,
+            path,
+            body: body.into(),
+            rank: None,
+        };
+        self.read_json(FIRST_TOKEN_TIMEOUT, call).await.is_ok()
     }
 
     async fn read_json(&self, limit: Duration, call: Call<'_>) -> Result<Value, EngineHttpError> {

@@ -14,6 +14,7 @@ mod chunks;
 mod files;
 mod key;
 mod namespace;
+mod run_salt;
 
 pub use chain::{Chain, MediaSpan};
 pub use chunks::{
@@ -22,6 +23,7 @@ pub use chunks::{
 pub use files::{FileDigest, FileHash, FileRule};
 pub use key::{BlockKey, next_key};
 pub use namespace::{BlockSize, ClusterSeed, InvalidBlockSize, KEY_FORMAT_VERSION, Namespace};
+pub use run_salt::{with_run, without_run};
 
 /// A token id of the model's tokenizer.
 pub type Token = u32;

@@ -213,8 +213,8 @@ checks! {
             remedy: "The finding has a remedy for each cause. If the agent is denied access, set the [permissions](tiering.md#permissions).",
         }
         DirectoryRevision = "directory_revision" [Error] {
-            meaning: "Nothing names the weights of an engine with a directory, or its folder has the files of other weights. Routers can't \
-                see new weights under the same path, or requests that bypass them. Either would give wrong answers.",
+            meaning: "Nothing names the weights of an engine with a directory, so only one run of that engine uses its files. Or its \
+                folder has the files of other weights, which give wrong answers to requests that bypass the routers.",
             remedy: "Give each [revision](tiering.md#revisions) a name, and let its engines write to an empty `POOL/REVISION` in the directory.",
         }
         DirectoryOwner = "directory_owner" [Warning] {
@@ -245,8 +245,8 @@ checks! {
             remedy: "Follow the store with an agent of that model's engines, or set `pool` under `[[store]]`.",
         }
         TierRespUrl = "tier_resp_url" [Error] {
-            meaning: "Engines use `cairn tier` through LMCache's `resp://`. That client can take a failed load for a hit, so the \
-                tier stores and finds nothing for it.",
+            meaning: "Engines use `cairn tier` through LMCache's `resp://` or `valkey://`. These clients can load or store wrong \
+                bytes, so the tier stores and finds nothing for them.",
             remedy: "Use LMCache's multiprocess server with [the adapter `valkey`](lmcache.md#other-clients-of-lmcache), or vLLM's own offloading.",
         }
         TierRespAdapter = "tier_resp_adapter" [Warning] {
@@ -495,6 +495,11 @@ checks! {
     }
 
     Router "Revisions and adapters" {
+        WeightsUnnamed = "weights_unnamed" [Error] {
+            meaning: "Engines have a store or a directory, but nothing names their weights. So each run of an engine gets \
+                [a salt of its own](engines.md#revisions-in-a-store). The store then shares nothing, and passed requests have no cache hits.",
+            remedy: "Name the weights in `revision` under `[[engine]]`, in the Pods' label `cairn/revision`, or with `cairn up --revision`.",
+        }
         RevisionWorse = "revision_worse" [Warning, Note] {
             meaning: "A revision is [slower or fails more often](troubleshooting.md#compare-revisions) than another. If the revision is only \
                 slower, this is a note, unless it is replacing the faster revision or makes the pool miss its SLOs.",
@@ -513,10 +518,10 @@ checks! {
             meaning: "The engines of a pool differ in tokenizer or chat template, so routers tokenize each prompt several times.",
             remedy: "Unless a rolling update is running, start all engines with the same tokenizer and chat template.",
         }
-        AdapterVersions = "adapter_versions" [Error] {
-            meaning: "Engines have loaded an adapter of the same name from different paths, so its requests get status 503.",
+        AdapterVersions = "adapter_versions" [Warning] {
+            meaning: "Engines have loaded an adapter of the same name from different paths, so only some of them get its requests.",
             threshold: format!("The paths still differ {} after the last change.", millis(limit::ADAPTER_UPDATE_MS)),
-            remedy: "Unload the adapter through a router, and load the right version there. Routers then keep it on all engines.",
+            remedy: "Unless a rolling update is running, unload the adapter through a router, and load the right version there.",
         }
         AdapterMissing = "adapter_missing" [Warning] {
             meaning: "An engine lacks an adapter, and the router can't load it there.",

@@ -2,7 +2,8 @@
 
 use cairn_index::Caching;
 
-use crate::connectors::Connectors;
+use crate::connector_test::AnyConnector;
+use crate::connectors::{Connectors, StoreKeys};
 use crate::metrics::{CpuReaders, EngineMetrics};
 use crate::peer_fetch::Offloading;
 
@@ -34,32 +35,73 @@ pub struct CacheFacts {
     pub has_directory: Option<bool>,
     /// The stores and further caches that the engine shows, including such a directory.
     pub connectors: Connectors,
+    /// Whether it may have further ones.
+    pub(crate) any_connector: AnyConnector,
+    /// What else the engine shows of the bytes of a stored block, such as their order and the parallelism. Engines that differ in
+    /// this can still form a P/D pair.
+    pub page_layout: String,
 }
 
 impl CacheFacts {
-    /// Only what vLLM's metrics page says about the reuse of blocks.
+    /// Only what vLLM's metrics page, and the text of its `kv_transfer_config`, say about the reuse of blocks.
     #[must_use]
-    pub fn of_reuse(metrics: &EngineMetrics) -> Self {
+    pub fn of_reuse(metrics: &EngineMetrics, kv_transfer: &str) -> Self {
+        let ranks = || metrics.ranks.values();
+        let offloading = ranks().find_map(|rank| rank.offloading);
+        let mut connectors = metrics.connectors.clone();
+        connectors.add_by_config(kv_transfer);
+
+        // The Python front end doesn't know the order that its scheduler has chosen.
+        let is_chosen = connectors.chooses_layout || offloading.is_some();
+        let order = ranks().find_map(|rank| rank.page_order.as_deref());
+        let order = order.or(is_chosen.then_some("connector")).unwrap_or_default();
+        let layer_types = ranks().next().map_or("", |rank| &rank.layer_types);
         Self {
-            offloading: metrics.ranks.values().find_map(|rank| rank.offloading),
-            prefix_caching: metrics.ranks.values().find_map(|rank| rank.prefix_caching),
-            connectors: metrics.connectors.clone(),
+            offloading,
+            prefix_caching: ranks().find_map(|rank| rank.prefix_caching),
+            layout: ranks().find_map(|rank| rank.kv_layout.clone()).unwrap_or_default(),
+            page_layout: format!("{layer_types}{order}"),
+            connectors,
+            any_connector: AnyConnector::of(metrics),
             ..Self::default()
         }
     }
 
-    /// Where an engine on `host` keeps blocks for later requests, as far as the engine shows it.
+    /// Where an engine on `host` keeps blocks for later requests, as far as the engine shows it. `is_declared`: a setting says that
+    /// the engine has a store.
     #[must_use]
-    pub fn caching(&self, host: &str) -> Caching {
+    pub fn caching(&self, host: &str, is_declared: bool) -> Caching {
         let connectors = &self.connectors;
         let readers = if connectors.is_of_host { host } else { "" };
-        let has_connector = self.offloading.is_some() || *connectors != Connectors::default();
+        let keeps_blocks = self.offloading.is_some() || connectors.store.is_some() || connectors.ignores_salt;
         Caching {
-            is_off: self.prefix_caching == Some(false) && !has_connector,
+            is_off: self.prefix_caching == Some(false) && !keeps_blocks,
             store: connectors.store.as_ref().map(|name| store_id(name, readers)),
-            may_have_store: false,
+            layout: self.stored_layout(is_declared),
             ignores_salt: connectors.ignores_salt,
+            ..Caching::default()
         }
+    }
+
+    /// Whether the engine may have a store that it doesn't show. `moves_kv`: its role or its peers need a connector.
+    #[must_use]
+    pub fn may_hide_store(&self, moves_kv: bool) -> bool {
+        let shows_all_stores = self.has_directory.is_some();
+        !shows_all_stores && (moves_kv || self.any_connector != AnyConnector::Absent)
+    }
+
+    /// See [`Caching::layout`].
+    fn stored_layout(&self, is_declared: bool) -> Option<u64> {
+        let is_chosen = !self.page_layout.is_empty();
+        let text = match self.connectors.store.as_ref().map(|_| self.connectors.keys) {
+            // Under the revision's salt alone, such a store may have blocks of any layout. `revision_only` hides the data type.
+            Some(StoreKeys::Bare) => format!("{} {}", self.layout, self.page_layout),
+            Some(StoreKeys::HaveParallelism) if is_chosen => self.page_layout.clone(),
+            // LMCache in the engine's process has complete keys.
+            None if is_declared && is_chosen && !self.connectors.ignores_salt => self.page_layout.clone(),
+            Some(StoreKeys::HaveParallelism | StoreKeys::Complete) | None => return None,
+        };
+        Some(Caching::store_id(&text))
     }
 
     /// Whether a store of [`Self::caching`] is LMCache's server, which announces its blocks in KV events.

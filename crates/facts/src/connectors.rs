@@ -7,10 +7,26 @@ pub struct Connectors {
     pub(crate) store: Option<String>,
     /// Whether only the engines of one host are known to share that store.
     pub(crate) is_of_host: bool,
+    /// What that store's keys say about the bytes of a block.
+    pub(crate) keys: StoreKeys,
+    /// Whether a connector makes vLLM arrange its pages in another way than the attention kernel prefers.
+    pub(crate) chooses_layout: bool,
     /// Whether a connector finds blocks by their tokens alone.
     pub(crate) ignores_salt: bool,
     /// Whether KV events announce the engine's writes to a store that all engines of the pool read.
     pub announces_writes: bool,
+}
+
+/// What a store's keys say about the bytes of a block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum StoreKeys {
+    /// They have at most the rank.
+    #[default]
+    Bare,
+    /// They have the number of ranks and the data type.
+    HaveParallelism,
+    /// They have the number of ranks, and the store has a layout of its own.
+    Complete,
 }
 
 /// One of vLLM's connectors.
@@ -22,42 +38,54 @@ struct Known {
     /// `None` if the connector may have only a cache of its own.
     store: Option<&'static str>,
     is_of_host: bool,
+    keys: StoreKeys,
+    chooses_layout: bool,
     ignores_salt: bool,
     announces_writes: bool,
 }
 
-const KNOWN: [Known; 4] = [
+/// A connector of which nothing else is known.
+const fn plain(class: &'static str, metrics: &'static str) -> Known {
     Known {
-        class: "LMCacheConnectorV1",
-        metrics: "lmcache:",
+        class,
+        metrics,
         store: None,
         is_of_host: false,
-        ignores_salt: true,
+        keys: StoreKeys::Bare,
+        chooses_layout: false,
+        ignores_salt: false,
         announces_writes: false,
+    }
+}
+
+const KNOWN: [Known; 6] = [
+    Known {
+        ignores_salt: true,
+        ..plain("LMCacheConnectorV1", "lmcache:")
     },
     Known {
-        class: "LMCacheMPConnector",
-        metrics: "vllm:lmcache_mp_",
         store: Some("lmcache"),
         is_of_host: true,
-        ignores_salt: false,
-        announces_writes: false,
+        keys: StoreKeys::Complete,
+        ..plain("LMCacheMPConnector", "vllm:lmcache_mp_")
     },
     Known {
-        class: "MooncakeStoreConnector",
-        metrics: "vllm:mooncake_store_",
         store: Some("mooncake"),
-        is_of_host: false,
-        ignores_salt: false,
         announces_writes: true,
+        ..plain("MooncakeStoreConnector", "vllm:mooncake_store_")
     },
     Known {
-        class: "HF3FSKVConnector",
-        metrics: "vllm:hf3fs_",
         store: Some("hf3fs"),
-        is_of_host: false,
         ignores_salt: true,
-        announces_writes: false,
+        ..plain("HF3FSKVConnector", "vllm:hf3fs_")
+    },
+    Known {
+        chooses_layout: true,
+        ..plain("NixlConnector", "vllm:nixl_")
+    },
+    Known {
+        chooses_layout: true,
+        ..plain("MooncakeConnector", "vllm:mooncake_xfer_")
     },
 ];
 
@@ -81,9 +109,11 @@ impl Connectors {
         for known in KNOWN.iter().filter(|known| is_shown(known)) {
             self.ignores_salt |= known.ignores_salt;
             self.announces_writes |= known.announces_writes;
+            self.chooses_layout |= known.chooses_layout;
             if let Some(store) = known.store.filter(|_| self.store.is_none() || self.is_of_host) {
                 self.store = Some(store.to_owned());
                 self.is_of_host = known.is_of_host;
+                self.keys = known.keys;
             }
         }
     }

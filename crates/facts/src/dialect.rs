@@ -16,8 +16,8 @@ use crate::salted_paths::{ReleaseNumber, SaltedPaths};
 pub struct Dialect {
     /// The family's name in sentences.
     pub title: &'static str,
-    /// The family's `owned_by` in `/v1/models`.
-    pub(crate) owner: Option<&'static str>,
+    /// The `owned_by` in `/v1/models` of each of the family's front ends.
+    pub(crate) owners: &'static [&'static str],
     /// `None` if the metrics page has no known names.
     pub(crate) metric_names: Option<&'static dyn MetricNames>,
     /// The routes besides those of OpenAI's API.
@@ -145,6 +145,12 @@ pub struct SaltRules {
     pub(crate) obeyed: &'static [(ReleaseNumber, SaltedPaths)],
     /// Further paths, once the [settings](crate::Settings::model_obeys_salt) show that the model is no exception.
     pub(crate) obeyed_by_most_models: SaltedPaths,
+    /// What replaces `obeyed` behind a Rust front end; `None` if both front ends obey alike.
+    pub(crate) of_rust_front: Option<&'static FrontRules>,
+    /// The first release whose KV events show the salt.
+    pub(crate) in_events_since: ReleaseNumber,
+    /// Whether an adapter that is loaded again finds the blocks of its earlier load.
+    pub reload_keeps_blocks: bool,
     /// The release that is assumed of an engine that names none: the oldest tested one.
     pub(crate) assumed_release: ReleaseNumber,
     /// What the member does at the paths that routers don't read.
@@ -153,6 +159,28 @@ pub struct SaltRules {
     pub rejected_at: &'static [&'static str],
     /// `None` if KV events name the salt.
     pub in_hashes: Option<&'static HashedSalts>,
+}
+
+/// Where a further front end of a family obeys `cache_salt`.
+pub(crate) struct FrontRules {
+    /// Earlier releases obey it nowhere.
+    pub(crate) since: ReleaseNumber,
+    pub(crate) obeyed: SaltedPaths,
+    pub(crate) guard: SaltGuard,
+}
+
+/// Makes a front end reject a request instead of dropping its salt. Such a front end has two handlers for a path, and silently falls
+/// back to the one without salts. No list of the causes is complete, but only that handler rejects a certain member.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SaltGuard {
+    /// The paths with two handlers.
+    pub paths: SaltedPaths,
+    /// The member's key and JSON value.
+    pub member: (&'static str, &'static str),
+    /// A part of the message with which the front end rejects it.
+    pub rejection: &'static str,
+    /// Members that are known to cause the fallback, with any value but `false`.
+    pub known_causes: &'static [&'static str],
 }
 
 impl SaltRules {

@@ -20,6 +20,7 @@ mod activity;
 mod api;
 mod cache;
 mod chat_settings;
+mod connector_test;
 mod connectors;
 mod dialect;
 mod dialects;
@@ -46,7 +47,7 @@ pub use chat_settings::{ChatSettings, ReasoningParser};
 pub use connectors::Connectors;
 pub use dialect::{
     AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, OtherSalt,
-    Ranks, Routes, SaltRules, SplitKind,
+    Ranks, Routes, SaltGuard, SaltRules, SplitKind,
 };
 pub use dialects::{dialect, recognize, titles, usual_peer_fetch};
 pub use event_flags::EventFlags;
@@ -58,7 +59,7 @@ pub use models::{Adapter, Models};
 pub use peer_fetch::{Offloading, PeerFetch};
 pub use present::Present;
 pub use priorities::Priorities;
-pub use salted_paths::{KvPath, ReleaseNumber, SaltedPaths};
+pub use salted_paths::{EngineKind, KvPath, ReleaseNumber, SaltSupport, SaltedPaths};
 pub use settings::Settings;
 pub use stale_load::StaleLoad;
 pub use stepping::{Place, Stepping};

@@ -78,6 +78,8 @@ pub struct RankMetrics {
     pub prefix_queries: u64,
     /// Prompt tokens found in the prefix cache since the engine started.
     pub prefix_hits: u64,
+    /// Prompt tokens that a KV connector has looked up since the engine started, if the engine has such a counter.
+    pub(crate) external_queries: Option<u64>,
     /// Further prompt tokens that a KV connector has loaded since the engine started.
     pub external_hits: u64,
     /// Whether requests reuse cached prefixes, if reported.
@@ -104,6 +106,10 @@ pub struct RankMetrics {
     pub(crate) joined_ranks: u32,
     /// Data type of the KV cache, if different from the engine's default.
     pub kv_layout: Option<String>,
+    /// How the bytes of a page are arranged, if reported.
+    pub(crate) page_order: Option<String>,
+    /// The data types of single kinds of layers, where different from the engine's defaults.
+    pub(crate) layer_types: String,
     /// The cache holds Mamba states.
     pub(crate) holds_states: bool,
     /// The cache holds tokens of layers with a sliding window.
@@ -182,6 +188,12 @@ struct Page {
 }
 
 impl EngineMetrics {
+    /// A number for the engine's run, if the page has the start of its process.
+    #[must_use]
+    pub fn run(&self) -> Option<u64> {
+        self.start_time.map(f64::to_bits)
+    }
+
     /// Reads an engine's metrics page, at the path of its type or else at NIM's; `None` if there is no such page.
     /// The names of all types are read, since they may show that the engine has another one.
     ///

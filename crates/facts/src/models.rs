@@ -67,7 +67,7 @@ impl Models {
                 continue;
             }
             let limit = card["max_model_len"].as_u64().and_then(|n| n.try_into().ok());
-            let is_owner = |known: &EngineType| dialect(*known).owner.is_some_and(|owner| card["owned_by"] == owner);
+            let is_owner = |known: &EngineType| dialect(*known).owners.iter().any(|owner| card["owned_by"] == *owner);
             models.owner = models.owner.or(EngineType::ALL.into_iter().find(is_owner));
             models.root = models.root.or(root.map(str::to_owned));
             models.max_model_len = models.max_model_len.or(limit);
@@ -104,6 +104,7 @@ mod tests {
     fn owner_names_the_family() {
         for (owner, expected) in [
             ("vllm", Some(EngineType::Vllm)),
+            ("vllm-frontend-rs", Some(EngineType::Vllm)),
             ("sglang", Some(EngineType::Sglang)),
             ("someone", None),
             ("openai-compatible", None),

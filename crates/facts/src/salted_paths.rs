@@ -4,6 +4,7 @@
 
 use cairn_index::EngineType;
 
+use crate::dialect::SaltGuard;
 use crate::dialects::dialect;
 
 /// Major, minor and patch number.
@@ -114,20 +115,6 @@ impl SaltedPaths {
         Self(bits)
     }
 
-    /// The paths of an engine that reports this `version`, and has [this kind of model](crate::Settings::model_obeys_salt).
-    #[must_use]
-    pub fn of(engine_type: EngineType, version: Option<&str>, model_obeys_salt: bool) -> Self {
-        let rules = &dialect(engine_type).salt;
-        let release = version.and_then(release_number).unwrap_or(rules.assumed_release);
-        let of_model = if model_obeys_salt {
-            rules.obeyed_by_most_models
-        } else {
-            Self::NONE
-        };
-        let rows = rules.obeyed.iter().filter(|(since, _)| release >= *since);
-        rows.fold(of_model, |all, (_, paths)| all.union(*paths))
-    }
-
     /// The paths of either.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
@@ -148,6 +135,65 @@ impl SaltedPaths {
     }
 }
 
+/// What decides how an engine treats salts.
+#[derive(Clone, Copy)]
+pub struct EngineKind<'a> {
+    /// The engine's family.
+    pub family: EngineType,
+    /// The version that it reports.
+    pub version: Option<&'a str>,
+    /// See [`cairn_index::Description::has_rust_front`].
+    pub has_rust_front: bool,
+    /// See [`crate::Settings::model_obeys_salt`].
+    pub model_obeys_salt: bool,
+}
+
+/// How one engine treats salts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SaltSupport {
+    /// The paths at which the keys of its blocks have the salt.
+    pub paths: SaltedPaths,
+    /// Set if that holds only for some requests to some of these paths.
+    pub guard: Option<&'static SaltGuard>,
+    /// Whether its KV events lack the salt, so that the index lists all its blocks as unsalted.
+    pub is_hidden_in_events: bool,
+}
+
+impl SaltSupport {
+    /// Looks an engine up in its family's table.
+    #[must_use]
+    pub fn of(engine: EngineKind<'_>) -> Self {
+        let rules = &dialect(engine.family).salt;
+        let release = engine.version.and_then(release_number).unwrap_or(rules.assumed_release);
+        let mut support = Self {
+            is_hidden_in_events: release < rules.in_events_since,
+            ..Self::default()
+        };
+
+        if let Some(front) = rules.of_rust_front.filter(|_| engine.has_rust_front) {
+            if release >= front.since {
+                support.paths = front.obeyed.union(front.guard.paths);
+                support.guard = Some(&front.guard);
+            }
+            return support;
+        }
+        if engine.model_obeys_salt {
+            support.paths = rules.obeyed_by_most_models;
+        }
+        for (_, paths) in rules.obeyed.iter().filter(|(since, _)| release >= *since) {
+            support.paths = support.paths.union(*paths);
+        }
+        support
+    }
+
+    /// The paths at which every request keeps its salt.
+    #[must_use]
+    pub fn unguarded(&self) -> SaltedPaths {
+        let guarded = self.guard.map_or(SaltedPaths::NONE, |guard| guard.paths);
+        SaltedPaths(self.paths.0 & !guarded.0)
+    }
+}
+
 /// Reads `0.27.0`, `0.5.10.post1` or `0.26.1rc1.dev7+g1a2b`. A build without git's tags has no number: `0.1.dev7`, `0.0.0.dev1`.
 pub(crate) fn release_number(version: &str) -> Option<ReleaseNumber> {
     let mut parts = version.split('.').map(|part| {
@@ -161,6 +207,25 @@ pub(crate) fn release_number(version: &str) -> Option<ReleaseNumber> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn support(family: EngineType, version: &str, has_rust_front: bool) -> SaltSupport {
+        SaltSupport::of(EngineKind {
+            family,
+            version: Some(version),
+            has_rust_front,
+            model_obeys_salt: true,
+        })
+    }
+
+    #[test]
+    fn rust_front_end_of_sglang_has_a_table_of_its_own() {
+        let rust = support(EngineType::Sglang, "1.0.1", true);
+        assert_eq!(rust.paths, SaltedPaths::listed(&["/generate", "/v1/chat/completions"]));
+        assert_eq!(rust.unguarded(), SaltedPaths::listed(&["/generate"]));
+        assert_eq!(support(EngineType::Sglang, "0.5.22", true).paths, SaltedPaths::NONE);
+        let [python, rust] = [false, true].map(|is_rust| support(EngineType::Vllm, "0.36.0", is_rust));
+        assert_eq!(python, rust);
+    }
 
     #[test]
     fn salt_counts_only_at_the_listed_paths_of_a_release() {
@@ -191,11 +256,17 @@ mod tests {
             (Generic, "0.36.0", "/v1/chat/completions", false),
         ];
         for (engine_type, version, path, is_obeyed) in cases {
-            let paths = SaltedPaths::of(engine_type, Some(version), true);
+            let paths = support(engine_type, version, false).paths;
             let found = paths.has(KvPath::at(path).unwrap());
             assert_eq!(found, is_obeyed, "{engine_type:?} {version} {path}");
         }
-        assert_eq!(SaltedPaths::of(Trtllm, None, false), SaltedPaths::NONE);
+        let with_harmony = EngineKind {
+            family: Trtllm,
+            version: None,
+            has_rust_front: false,
+            model_obeys_salt: false,
+        };
+        assert_eq!(SaltSupport::of(with_harmony).paths, SaltedPaths::NONE);
         assert_eq!(KvPath::at("/tokenize"), None);
     }
 }

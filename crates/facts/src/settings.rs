@@ -23,6 +23,8 @@ const VERSION: Route = Route::new("/version", Effort::Scheduler);
 pub struct Settings {
     /// Version of the engine, such as `0.32.0`.
     pub version: Option<String>,
+    /// See [`EngineMetrics::run`].
+    pub run: Option<u64>,
     /// The engine's `--revision`.
     pub model_revision: Option<String>,
     /// Weights and role, if the engine's [`Present`] lacks them.
@@ -75,6 +77,8 @@ pub(crate) struct Configuration {
     pub stages: u32,
     /// The text of the KV connectors' configuration.
     pub kv_transfer: String,
+    /// A part of [`CacheFacts::page_layout`].
+    pub page_layout: String,
 }
 
 impl Settings {

@@ -280,6 +280,7 @@ impl Table {
                     now,
                     RouterNotes {
                         adapters: Vec::new(),
+                        last_tenants: Vec::new(),
                         ..notes.clone()
                     },
                 ),

@@ -17,6 +17,8 @@ pub use text::Packed;
 pub struct Description {
     /// The engine's family.
     pub engine: EngineType,
+    /// Whether the API server is a Rust front end that obeys `cache_salt` at other paths than the family's usual one.
+    pub has_rust_front: bool,
     /// The address (`host:port`) of a prefill engine's bootstrap server. Without [`PeerTier::address`], it may be that of the
     /// first rank's peer tier.
     pub bootstrap: Option<String>,
@@ -67,8 +69,12 @@ pub struct Caching {
     pub is_off: bool,
     /// The [id](Caching::store_id) of a store that the engine shows, and that other engines can read.
     pub store: Option<u64>,
-    /// Whether the engine may have a store that it doesn't show.
+    /// Whether the engine's agent follows a store. With a named revision, also whether the engine may have a connector.
     pub may_have_store: bool,
+    /// Whether the engine may write to a directory of its agent.
+    pub has_directory: bool,
+    /// A digest of what decides the bytes of a stored block, and is neither in the store's keys nor in the revision.
+    pub layout: Option<u64>,
     /// Whether a cache finds blocks by their tokens alone, whatever the salt and the adapter are.
     pub ignores_salt: bool,
 }
@@ -87,6 +93,7 @@ impl Description {
     pub fn new(engine: EngineType) -> Self {
         Self {
             engine,
+            has_rust_front: false,
             bootstrap: None,
             peer_tier: PeerTier::default(),
             reuse: ReuseRule::default(),

@@ -61,8 +61,8 @@ pub struct UpArgs {
     /// Path of that directory [default: /dev/shm/cairn-tier; for simulated engines, in --data].
     #[arg(long, value_name = "DIR", requires = "tier_gib")]
     tier_dir: Option<PathBuf>,
-    /// Name of the engines' revision, which write to POOL/NAME in the tier. Change it with the weights.
-    #[arg(long, value_name = "NAME", requires = "tier_gib", value_parser = parse_revision)]
+    /// Name of the engines' weights, which a store or a tier needs. Change it with the weights. In a tier, engines write to POOL/NAME.
+    #[arg(long, value_name = "NAME", value_parser = parse_revision)]
     revision: Option<String>,
     /// Let running vLLM engines fetch cached blocks from each other's CPU memory. Prints the flag that each engine needs.
     #[arg(long, requires = "engine")]

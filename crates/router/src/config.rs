@@ -215,6 +215,9 @@ pub struct EngineConfig {
     /// 8998 of the engine's host.
     #[serde(default)]
     pub bootstrap: String,
+    /// A name for its weights, such as their commit. Without it, a store shares none of the engine's blocks.
+    #[serde(default)]
+    pub revision: String,
     /// A name for the engines that can reach each other, such as their zone. KV moves only within a domain. Empty: this engine may
     /// exchange KV with any other.
     #[serde(default)]
@@ -249,6 +252,7 @@ impl EngineConfig {
             lockstep: cairn_index::LockstepSetting::Auto,
             stages: None,
             bootstrap: String::new(),
+            revision: String::new(),
             transfer_domain: String::new(),
             pool: String::new(),
             allow_link_local: false,

@@ -18,6 +18,7 @@ pub(crate) mod examine;
 pub(crate) mod groups;
 pub(crate) mod health_checks;
 pub(crate) mod known_engines;
+pub(crate) mod last_tenants;
 pub(crate) mod listed;
 pub(crate) mod load_sync;
 pub(crate) mod loads;
@@ -38,6 +39,7 @@ mod reread;
 pub(crate) mod revision;
 pub(crate) mod routers;
 pub(crate) mod routing_core;
+pub(crate) mod run;
 pub(crate) mod salt_hashing;
 pub(crate) mod salts;
 pub(crate) mod sections;
@@ -199,10 +201,11 @@ impl Fleet {
         has_experts: impl Fn(&str) -> Option<bool>,
     ) -> (Self, Vec<Arc<Engine>>) {
         let mut pools = registered_pools(registry);
-        let mut added = Vec::new();
+        let (mut added, now_ms) = (Vec::new(), crate::runtime::now_ms());
         let mut engine_of = |url: &str| {
             let (engine, is_new) = engines.get_or_add(url)?;
             if is_new {
+                engine.set_added_ms(now_ms);
                 added.push(Arc::clone(&engine));
             }
             Some(engine)
@@ -230,8 +233,7 @@ impl Fleet {
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
                 group: None,
-                salting: Default::default(),
-                unindexed_store: None,
+                caches: Default::default(),
                 spec: Arc::new(engine.with_present_role(worker.spec.clone())),
                 engine,
                 draining: worker.draining,
@@ -259,8 +261,7 @@ impl Fleet {
         let has_stores = |pool: &Pool| !pool.chunk_rules.is_empty() || !pool.directories.rules.is_empty();
         pools.retain(|pool| !has_stores(pool) || !pool.workers.is_empty() || !pool.policy.is_empty());
         for pool in &mut pools {
-            kept.hide_outdated(pool);
-            adapter_versions::settle(pool);
+            adapter_versions::settle(pool, kept);
             groups::form(pool, has_experts(&pool.name));
             pool.complete();
         }

@@ -4,6 +4,7 @@ mod body_clock;
 pub(crate) mod client_body;
 pub(crate) mod continuation;
 mod copy;
+mod dropped_salt;
 pub(crate) mod forward;
 pub(crate) mod http2_body;
 pub(crate) mod pass_through;
@@ -26,6 +27,7 @@ use cairn_routing::{AttemptResult, Attempts, Failure, Plan, Refusal, Shown};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
+use self::dropped_salt::dropping_salt;
 use crate::api::routes::{Route, route};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
@@ -186,6 +188,10 @@ impl Proxy {
             chosen.reservation.finish(AttemptResult::Refused, Some(worker));
             attempts.excluded.push(worker);
             (None, "model_moved")
+        } else if let Some(dropping) = dropping_salt(request, &chosen.fleet, unserved.outcome) {
+            chosen.reservation.finish(AttemptResult::Refused, Some(worker));
+            attempts.excluded.extend(dropping?);
+            (None, "edit")
         } else if self.has_corrected_edits(request, chosen, &unserved, exchange).await {
             chosen.reservation.finish(AttemptResult::Refused, Some(worker));
             (None, "edit")
@@ -278,6 +284,7 @@ impl Proxy {
             exchange,
             fleet: &chosen.fleet,
             is_repeated: false,
+            split: None,
         };
         if !attempt.may_be_refused(worker, refusal.head.status, &refusal.first) {
             return false;
@@ -301,6 +308,7 @@ impl Proxy {
             exchange,
             fleet: &chosen.fleet,
             is_repeated: !attempts.excluded.is_empty(),
+            split: None,
         };
         let upstream = &self.upstream;
         let headers = &request.head.headers;

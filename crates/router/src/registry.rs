@@ -183,7 +183,7 @@ fn update_routing(
         {
             worker.engine.check_now();
         }
-        let exchanges_kv = pool.exchanges_kv() || worker.salting.has_store;
+        let exchanges_kv = pool.exchanges_kv() || worker.caches.is_stored();
         if !worker.engine.exchanges_kv.swap(exchanges_kv, Ordering::Relaxed) && exchanges_kv {
             worker.engine.check_now();
         }
@@ -283,7 +283,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
         has_tier,
-        unindexed_store: worker.unindexed_store,
+        unindexed_store: worker.caches.unindexed_store,
         max_in_flight: 0,
         engine_block_tokens: spec.engine_block_size,
         ..WorkerFacts::new(worker.id, &pool.name)

@@ -36,6 +36,11 @@ pub fn is_from_engine(name: &[u8]) -> bool {
     })
 }
 
+/// Whether a key is one of `resp://` or `valkey://`, which store a chunk under a single key.
+fn is_single_from_engine(name: &[u8]) -> bool {
+    !name.ends_with(CONTENT) && !name.ends_with(METADATA) && is_from_engine(name)
+}
+
 /// Whether LMCache's server has made a key: `MODEL@RANK@GROUP@HASH`, and possibly more.
 fn is_from_server(name: &[u8]) -> bool {
     has_fields(name, |[rank, group, hash]| {
@@ -65,21 +70,20 @@ fn is_hex(field: &[u8]) -> bool {
 pub enum Client {
     /// A client that parses replies.
     Ordinary,
-    /// The native client in an engine's process (`resp://`). If a `GET` fails, the engine uses what was in the buffer before. So
-    /// the tier stores and finds nothing for it. An error would make it misread all further replies.
+    /// `resp://` or `valkey://` in an engine's process. If a `GET` fails, the first uses what was in its buffer before. If a `SET`
+    /// fails, the second reuses the buffers of a batch that it still sends. So the tier stores and finds nothing for them. An error
+    /// would make the native client misread all further replies.
     RespUrl,
     /// The native client in LMCache's server (the L2 adapter `resp`). If a `GET` fails, the chunk is a miss.
     RespAdapter,
 }
 
 impl Client {
-    /// Recognises a client by the key of its first command. All of LMCache's other clients begin with a handshake.
-    pub fn by_first_key(name: &[u8]) -> Self {
-        if name.ends_with(CONTENT) || name.ends_with(METADATA) {
-            Self::Ordinary
-        } else if is_from_engine(name) {
+    /// Recognises a client by its first key. Only the native client begins without a handshake.
+    pub fn by_first_key(name: &[u8], has_handshake: bool) -> Self {
+        if is_single_from_engine(name) {
             Self::RespUrl
-        } else if is_from_server(name) {
+        } else if !has_handshake && !is_from_engine(name) && is_from_server(name) {
             Self::RespAdapter
         } else {
             Self::Ordinary
@@ -107,7 +111,7 @@ impl NativeClients {
             Client::Ordinary => return,
             Client::RespUrl => (
                 &self.resp_url,
-                "an engine uses LMCache with resp://, which can load the KV cache of another prompt, so this tier stores and finds nothing for it",
+                "an engine uses LMCache with resp:// or valkey://, which can load or store the KV cache of another prompt, so this tier stores and finds nothing for it",
             ),
             Client::RespAdapter => (
                 &self.resp_adapter,
@@ -145,7 +149,7 @@ mod tests {
             ("@@@@@", Client::Ordinary),
             ("", Client::Ordinary),
         ] {
-            assert_eq!(Client::by_first_key(key.as_bytes()), client, "{key}");
+            assert_eq!(Client::by_first_key(key.as_bytes(), false), client, "{key}");
         }
     }
 }

@@ -48,6 +48,8 @@ pub struct Session {
     protocol: Protocol,
     /// Known from the first command after `AUTH`.
     client: Option<Client>,
+    /// Whether the client has sent a command that LMCache's native client never sends.
+    has_handshake: bool,
 }
 
 impl Drop for Session {
@@ -75,6 +77,7 @@ impl Session {
             subscriptions: Subscriptions::default(),
             protocol: Protocol::Resp2,
             client: None,
+            has_handshake: false,
         };
         session.set_user(user);
         session.serve().await?;
@@ -90,7 +93,7 @@ impl Session {
     /// Who sends a command on this key.
     fn recognise(&mut self, name: &[u8]) -> Client {
         *self.client.get_or_insert_with(|| {
-            let client = Client::by_first_key(name);
+            let client = Client::by_first_key(name, self.has_handshake);
             self.tier.metrics.native.opened(client);
             client
         })
@@ -203,9 +206,7 @@ impl Session {
             self.wire.output.error(&error);
             return Ok(Next::Stay);
         }
-        if !matches!(name, "auth" | "get" | "exists" | "del") {
-            self.client.get_or_insert(Client::Ordinary);
-        }
+        self.has_handshake |= !matches!(name, "auth" | "get" | "exists" | "del");
         if command.open {
             return Ok(self.open_command(name, arguments));
         }

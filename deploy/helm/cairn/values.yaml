@@ -141,7 +141,8 @@ directory:
   fileMiB: 32
 
 # A store for KV blocks in the CPU memory of each node, as the L2 of LMCache's server with the adapter "valkey". docs/lmcache.md has its
-# settings. LMCache 0.5.7 needs vLLM 0.32 or 0.33. Don't use resp://: it can load the KV cache of another prompt.
+# settings. LMCache 0.5.7 needs vLLM 0.32 or 0.33. Give the engines' Pods the label cairn/revision, or they share nothing.
+# Don't use resp:// or valkey://: they can load or store the KV cache of another prompt.
 tier:
   enabled: false
   # Memory for blocks on each node. The Pod's memory request and limit follow from it.

@@ -197,8 +197,8 @@ impl Claimant {
                 .iter()
                 .any(|end| path.strip_suffix(end).is_some_and(|start| start.ends_with('/')));
             let is_named = |record: &Record| {
-                let revision = Revision::name_in(&record.owner.revision).unwrap_or_default();
-                folder_names(&record.owner, revision).contains(path)
+                let revision = Revision::parse(&record.owner.revision);
+                folder_names(&record.owner, &revision.name).contains(path)
             };
             is_of_revision && folder.is_used_by(&self.owner) && !folder.records.iter().any(is_named)
         });

@@ -8,6 +8,7 @@ use std::io;
 
 use cairn_blocks::FileHash;
 use cairn_facts::{FileKind, dialect};
+use cairn_index::Revision;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -71,9 +72,9 @@ impl Owner {
         format!("{prefix}{:016x}", xxh3_64(self.pool.as_bytes()))
     }
 
-    /// The salt that keeps the engines apart from all others. Files keep their names only while this formula stays.
+    /// The salt that keeps the engines apart from all others.
     pub(super) fn salt(&self) -> u64 {
-        xxh3_64(format!("{}\0{}", self.pool, self.revision).as_bytes())
+        Revision::parse(&self.revision).salt(&self.pool, None)
     }
 
     /// Whether both have the same weights, as far as Cairn knows.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cairn_blocks::BlockSize;
 use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics, dialect};
-use cairn_index::{Caching, Description, HolderSpec, PeerTier, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{Caching, Description, HolderSpec, PeerTier, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{CacheTraits, Hidden, Served};
 use cairn_proto::limits;
 use tokio::sync::watch;
@@ -171,7 +171,10 @@ impl Ranks {
         let mut adapters = facts.adapters.clone();
         adapters.truncate(limits::ADAPTERS_MAX);
         let bootstrap = || facts.settings.bootstrap(&advertise::host(advertised)?, facts.role);
+        // Routers keep the blocks of unnamed weights from all other engines.
+        let shares_blocks = facts.revision.identifies_weights();
         let description = Description {
+            has_rust_front: facts.settings.is_sglang_rust,
             bootstrap: self.config.bootstrap.clone().or_else(bootstrap),
             peer_tier: self.peer_tier(facts, advertised, number),
             revision: Some(facts.revision.to_string()),
@@ -215,10 +218,12 @@ impl Ranks {
                     tier: *tier,
                     fetch_unit: facts.block_size,
                     reach: match tier {
-                        Tier::Cpu if facts.settings.cache.cpu_readers == CpuReaders::Host => {
+                        Tier::Cpu if shares_blocks && facts.settings.cache.cpu_readers == CpuReaders::Host => {
                             Reach::Host(self.engine_context.host.clone())
                         }
-                        Tier::Shared if facts.settings.cache.connectors.announces_writes => Reach::Pool,
+                        Tier::Shared if shares_blocks && facts.settings.cache.connectors.announces_writes => {
+                            Reach::Pool
+                        }
                         Tier::Gpu | Tier::Cpu | Tier::Shared => Reach::Worker,
                     },
                 })
@@ -229,13 +234,16 @@ impl Ranks {
     /// Where the engine keeps blocks. A directory of this agent counts as no store, because its folders keep revisions apart.
     fn caching(&self, facts: &EngineFacts, has_directory: bool) -> Caching {
         let cache = &facts.settings.cache;
-        let mut caching = cache.caching(&self.engine_context.host);
+        let mut caching = cache.caching(&self.engine_context.host, self.config.unindexed_store);
+        caching.has_directory = has_directory && cache.has_directory != Some(false) && !caching.is_off;
         if has_directory && cache.has_directory == Some(true) {
             caching.store = None;
         }
-        // Only an engine that reports its storage backend shows that it has none. A revision has a name if weights can change under
-        // one path, which is when an unseen store gives wrong answers.
-        let may_hide_store = cache.has_directory.is_none() && !has_directory && !facts.revision.name.is_empty();
+        // A revision has a name if weights can change under one path, which is when an unseen store gives wrong answers.
+        let is_named = !facts.revision.name.is_empty();
+        let moves_kv =
+            facts.role != Role::Both || self.config.peer_address.is_some() || self.config.bootstrap.is_some();
+        let may_hide_store = is_named && !has_directory && cache.may_hide_store(moves_kv);
         caching.may_have_store = may_hide_store || self.engine_context.follows_stores;
         caching
     }

@@ -62,21 +62,23 @@ impl Fleet {
         }
     }
 
-    /// Stores the chunks of a prompt under LMCache's keys: the LMCache server's for `blake3`, otherwise the keys of an
-    /// engine's process.
+    /// Stores the chunks of a prompt under LMCache's keys: the LMCache server's for `blake3`, otherwise the pairs of
+    /// `redis://` in an engine's process.
     fn store(&self, tier: usize, rule: &str, prompt: &[u32]) {
         let mut client = Client::connect(self.tiers[tier].parse().unwrap());
         client.words("PING");
-        Self::store_with(client, rule, prompt);
+        Self::store_with(client, rule, &["kv_bytes", "metadata"], prompt);
     }
 
-    fn store_with(mut client: Client, rule: &str, prompt: &[u32]) -> Client {
+    fn store_with(mut client: Client, rule: &str, suffixes: &[&str], prompt: &[u32]) -> Client {
         for hash in rule.parse::<ChunkRule>().unwrap().hashes(prompt) {
-            let key = match rule.contains("blake3") {
-                true => format!("{MODEL}@01000100@0@{hash:016x}{:048}@{SALT}", 0),
-                false => format!("{MODEL}@1@0@{hash:x}@bfloat16"),
+            let keys = match rule.contains("blake3") {
+                true => vec![format!("{MODEL}@01000100@0@{hash:016x}{:048}@{SALT}", 0)],
+                false => Vec::from_iter(suffixes.iter().map(|end| format!("{MODEL}@1@0@{hash:x}@bfloat16{end}"))),
             };
-            assert_eq!(client.call(&[b"SET", key.as_bytes(), b"v"]), ok());
+            for key in keys {
+                assert_eq!(client.call(&[b"SET", key.as_bytes(), b"v"]), ok());
+            }
         }
         client
     }
@@ -179,7 +181,7 @@ fn native_clients_of_a_tier_are_reported_while_connected() {
     let fleet = Fleet::start(1);
     // LMCache's native client sends no handshake.
     let native = || Client::connect(fleet.tiers[0].parse().unwrap());
-    let clients = [DEFAULT, "chunk=256; hash=blake3"].map(|rule| Fleet::store_with(native(), rule, &prompt(0)));
+    let clients = [DEFAULT, "chunk=256; hash=blake3"].map(|rule| Fleet::store_with(native(), rule, &[""], &prompt(0)));
     let ways: [&[&str]; 2] = [&[], &["--agent", &fleet.agent]];
     for way in ways {
         for words in [["tier_resp_url", "error"], ["tier_resp_adapter", "warning"]] {

@@ -9,7 +9,7 @@ pub(super) use vllm::{read_activity, read_loads, read_settings, read_tasks};
 
 pub(super) const DIALECT: Dialect = Dialect {
     title: "an OpenAI-compatible server",
-    owner: None,
+    owners: &[],
     metric_names: None,
     accepts: Members {
         token_prompts: false,

@@ -2,6 +2,8 @@
 
 mod chat_settings;
 mod metrics;
+mod page_layout;
+mod rust_front;
 mod server_info;
 mod settings;
 
@@ -25,7 +27,7 @@ const LOADS: Route = Route::new("/v1/loads?include=core", Effort::Small);
 
 pub(super) const DIALECT: Dialect = Dialect {
     title: "SGLang",
-    owner: Some("sglang"),
+    owners: &["sglang"],
     metric_names: Some(&metrics::Sglang),
     routes: Routes {
         // `/health` waits for the current scheduler step.
@@ -83,6 +85,10 @@ pub(super) const DIALECT: Dialect = Dialect {
             ([1, 0, 1], SaltedPaths::listed(&["/v1/messages"])),
         ],
         obeyed_by_most_models: SaltedPaths::NONE,
+        of_rust_front: Some(&rust_front::RULES),
+        in_events_since: [0, 5, 18],
+        // Each load at run time gets a random `lora_id`.
+        reload_keeps_blocks: false,
         assumed_release: [0, 5, 23],
         // They reject unknown fields.
         at_other_paths: OtherSalt::Rejected,

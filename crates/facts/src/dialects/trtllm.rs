@@ -16,7 +16,7 @@ pub(super) use settings::read_settings;
 
 pub(super) const DIALECT: Dialect = Dialect {
     title: "TensorRT-LLM",
-    owner: Some("tensorrt_llm"),
+    owners: &["tensorrt_llm"],
     metric_names: Some(&metrics::Trtllm),
     routes: Routes {
         health: "/health",

@@ -26,7 +26,7 @@ const WEIGHT_INFO: Route = Route::new("/weight_info", Effort::Scheduler);
 
 pub(super) const DIALECT: Dialect = Dialect {
     title: "vLLM",
-    owner: Some("vllm"),
+    owners: &["vllm", "vllm-frontend-rs"],
     metric_names: Some(&metrics::Vllm),
     routes: Routes {
         health: "/health",
@@ -105,6 +105,11 @@ pub(super) const DIALECT: Dialect = Dialect {
             ([0, 36, 0], SaltedPaths::listed(&["/v2/embed"])),
         ],
         obeyed_by_most_models: SaltedPaths::NONE,
+        // The Rust front end lacks some of these paths, and obeys at the others.
+        of_rust_front: None,
+        in_events_since: [0, 17, 0],
+        // Block hashes have only the adapter's name, and in newer releases its path.
+        reload_keeps_blocks: true,
         assumed_release: [0, 32, 0],
         at_other_paths: OtherSalt::Accepted,
         rejected_at: &[],

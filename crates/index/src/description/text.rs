@@ -26,6 +26,9 @@ const SALT: &str = "salt";
 const UNCACHED: &str = "uncached";
 const STORE: &str = "store";
 const MAY_STORE: &str = "may_store";
+const HAS_DIRECTORY: &str = "directory";
+const LAYOUT: &str = "layout";
+const RUST_FRONT: &str = "rust_front";
 const IGNORES_SALT: &str = "ignores_salt";
 const UNINDEXED_STORE: &str = "unindexed_store";
 const LOCKSTEP: &str = "lockstep";
@@ -218,6 +221,9 @@ fn write_setup(of: &Description, head_bytes: usize) -> String {
     out.flag(UNCACHED, of.caching.is_off);
     out.value(STORE, of.caching.store.map(|store| format!("{store:016x}")));
     out.flag(MAY_STORE, of.caching.may_have_store);
+    out.flag(HAS_DIRECTORY, of.caching.has_directory);
+    out.value(LAYOUT, of.caching.layout.map(|layout| format!("{layout:016x}")));
+    out.flag(RUST_FRONT, of.has_rust_front);
     out.flag(IGNORES_SALT, of.caching.ignores_salt);
     out.flag(UNINDEXED_STORE, of.has_unindexed_store);
     out.value(LOCKSTEP, lockstep.is_on);
@@ -293,6 +299,7 @@ fn read(kind: &str, bootstrap: &str) -> Description {
             EngineType::FALLBACK if of_kind.has(EngineType::Generic.as_str()) => EngineType::Generic,
             named => named,
         },
+        has_rust_front: all.has(RUST_FRONT),
         bootstrap: Some(split(bootstrap).0.to_owned()).filter(|address| !address.is_empty()),
         peer_tier: PeerTier {
             address: all.parsed(PEER),
@@ -311,6 +318,8 @@ fn read(kind: &str, bootstrap: &str) -> Description {
             is_off: all.has(UNCACHED),
             store: all.hexadecimal(STORE),
             may_have_store: all.has(MAY_STORE),
+            has_directory: all.has(HAS_DIRECTORY),
+            layout: all.hexadecimal(LAYOUT),
             ignores_salt: all.has(IGNORES_SALT),
         },
         has_unindexed_store: all.has(UNINDEXED_STORE),
@@ -381,9 +390,12 @@ mod tests {
                 is_off: bit(0) > 0,
                 store: (bit(1) > 0).then_some(0xab),
                 may_have_store: bit(2) > 0,
+                has_directory: bit(4) > 0,
+                layout: (bit(5) > 0).then_some(0xcd),
                 ignores_salt: bit(3) > 0,
             };
             description.has_unindexed_store = bit(4) > 0;
+            description.has_rust_front = bit(5) > 0;
             description.stages = 2;
             assert_eq!(read_back(&description), description);
         }

@@ -99,6 +99,7 @@ fn followers() -> Vec<IpAddr> {
 fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
     let mut description = Description {
         engine: EngineType::from_name(family).unwrap(),
+        has_rust_front: false,
         bootstrap: has("address").then(|| "host:8998".into()),
         peer_tier: cairn_index::PeerTier::default(),
         reuse: if has("reuse") { REUSE } else { ReuseRule::default() },

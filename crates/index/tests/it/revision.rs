@@ -46,22 +46,27 @@ fn revision_changes_nothing_else_and_differs_if_a_part_does() {
         assert_eq!(*received, expected);
         assert!(text.len() < 900 && !text.contains(char::is_control), "{text}");
         let is_named = !revision.weights.is_empty() || !revision.name.is_empty();
-        assert_eq!(Revision::identifies_weights(&text), is_named, "{text}");
+        let read = Revision::parse(&text);
+        assert_eq!((read.to_string(), read.identifies_weights()), (text.clone(), is_named));
         assert_eq!(*seen.entry(text).or_insert(revision.clone()), revision);
     }
 }
 
 #[test]
-fn new_path_keeps_the_version_unless_another_is_known() {
-    let text = "vllm 0.36.0, model /old, weights 1, name a";
-    for (weights, expected) in [
-        (None, "vllm 0.36.0, model /new, weights 1, name a"),
-        (Some("2"), "vllm 0.36.0, model /new, weights 2, name a"),
-        (Some(""), "vllm 0.36.0, model /new, name a"),
+fn salt_is_that_of_the_stored_blocks_unless_a_layout_counts() {
+    let revision = Revision::parse("vllm 0.36.0, model /m, kv fp8, name v1");
+    let stored = xxhash_rust::xxh3::xxh3_64(b"pool\0vllm 0.36.0, model /m, kv fp8, name v1");
+    assert_eq!(revision.salt("pool", None), stored);
+    assert_ne!(revision.salt("pool", Some(0)), stored);
+}
+
+#[test]
+fn default_branch_names_no_weights() {
+    for (text, is_named) in [
+        ("sglang 1.0.1, model org/m, weights main", false),
+        ("sglang 1.0.1, model org/m, weights b968826", true),
+        ("vllm, model /hub/models--org--m/snapshots/b968826", true),
     ] {
-        assert_eq!(
-            Revision::with_weights(text, "/new/", weights.map(str::to_owned)),
-            expected
-        );
+        assert_eq!(Revision::parse(text).identifies_weights(), is_named, "{text}");
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the namespace of a chain and the media of the blocks from an event's adapter, salt and extra keys.
 
-use cairn_blocks::{BlockKey, Namespace};
+use cairn_blocks::{BlockKey, Namespace, without_run};
 
 use super::Mirror;
 use crate::{ExtraValue, Stored};
@@ -25,7 +25,7 @@ impl Mirror {
             pool: &self.config.pool,
             block_size: self.config.block_size,
             adapter,
-            salt,
+            salt: without_run(salt),
         }
         .root()
     }

@@ -128,8 +128,8 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
         {
             "the engine shares its folder in the directory with another model or revision. Routers keep their requests apart by a salt, \
              but a request that bypasses them loads the other's KV files and is answered wrongly"
-        } else if !Revision::identifies_weights(&worker.revision) {
-            "nothing identifies the engine's weights, so other weights under the same path would load its KV files and answer wrongly"
+        } else if !Revision::parse(&worker.revision).identifies_weights() {
+            "nothing identifies the engine's weights, so routers let only this run of the engine load its KV files"
         } else if !within_reach.iter().any(is_own) {
             "the directory has only KV files of other or unknown revisions. If a request that bypasses the routers loads them, it is answered wrongly"
         } else {

@@ -332,9 +332,10 @@ fn check_agents(fleet: &Fleet, findings: &mut Findings) {
 
 /// Without an inspection, only the revision may name the engine's type.
 fn type_of(worker: &WorkerStatus) -> EngineType {
+    let engine = cairn_index::Revision::parse(&worker.revision).engine;
     let mut types = EngineType::ALL.into_iter();
     types
-        .find(|known| worker.revision.starts_with(known.as_str()))
+        .find(|known| engine.starts_with(known.as_str()))
         .unwrap_or(EngineType::FALLBACK)
 }
 

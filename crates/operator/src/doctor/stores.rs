@@ -128,7 +128,7 @@ fn check_agent(agent: &Service, findings: &mut Findings) {
 
 fn check_clients(place: &str, clients: UnsafeClients, findings: &mut Findings) {
     if clients.resp_url > 0 {
-        findings.add(Severity::Error, Check::TierRespUrl, place, "engines use the tier through LMCache's resp://, which isn't safe, so the tier stores and finds nothing for them", USE_VALKEY_ADAPTER);
+        findings.add(Severity::Error, Check::TierRespUrl, place, "engines use the tier through LMCache's resp:// or valkey://, which isn't safe, so the tier stores and finds nothing for them", USE_VALKEY_ADAPTER);
     }
     if clients.resp_adapter > 0 {
         findings.add(Severity::Warning, Check::TierRespAdapter, place, "LMCache's server uses the tier through its L2 adapter \"resp\", which doesn't reconnect after a restart of the tier", USE_VALKEY_ADAPTER);

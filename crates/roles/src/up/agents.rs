@@ -61,6 +61,7 @@ fn for_agent(engine: &EngineConfig) -> anyhow::Result<Table> {
         lockstep,
         stages,
         bootstrap,
+        revision,
         transfer_domain,
         pool,
         allow_link_local,
@@ -74,6 +75,7 @@ fn for_agent(engine: &EngineConfig) -> anyhow::Result<Table> {
         ("stages", stages.map(Value::from)),
         // Only routers write an empty text for none.
         ("bootstrap", (!bootstrap.is_empty()).then(|| bootstrap.as_str().into())),
+        ("revision", (!revision.is_empty()).then(|| revision.as_str().into())),
         ("transfer_domain", Some(transfer_domain.as_str().into())),
         ("pool", Some(pool.as_str().into())),
         ("allow_link_local", Some((*allow_link_local).into())),

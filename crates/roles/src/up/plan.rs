@@ -131,11 +131,12 @@ impl Plan {
             output::note(peer_fetch::turn_on(args, &engines, &mut engine_settings)?);
         }
         let tier = Tier::of(args, &data)?;
-        for engine in &mut engine_settings {
-            engine.extend(
-                tier.as_ref()
-                    .map(|tier| ("revision".to_owned(), tier.revision.as_str().into())),
-            );
+        let is_stored = tier.is_some() || !args.store.is_empty();
+        let of_simulated = (args.engine.is_empty() && is_stored).then_some(super::tier::SIMULATED_REVISION);
+        if let Some(name) = args.revision.as_deref().or(of_simulated) {
+            for engine in &mut engine_settings {
+                engine.insert("revision".to_owned(), name.into());
+            }
         }
         let metrics_count = index.len() + AGENTS_MAX;
         let metrics = ports.take(METRICS_PORTS_FROM, u32::try_from(metrics_count)?)?;

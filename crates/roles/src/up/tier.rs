@@ -15,7 +15,7 @@ use super::UpArgs;
 use super::plan::Plan;
 
 /// The revision of simulated engines, unless the user names one.
-const SIMULATED_REVISION: &str = "demo";
+pub const SIMULATED_REVISION: &str = "demo";
 /// Tokens of the prompt that shows the hit.
 const PROMPT_TOKENS: u32 = 4_200;
 /// Longest wait for the routers to learn of the files.

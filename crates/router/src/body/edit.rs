@@ -16,6 +16,8 @@ use crate::api::{Endpoint, Sampling};
 pub(crate) struct EditPlan {
     /// New value of `cache_salt`.
     pub cache_salt: Option<String>,
+    /// The [member that keeps the salt from being dropped](cairn_facts::SaltGuard), as key and JSON text.
+    pub guard: Option<(&'static str, &'static str)>,
     /// The replacements of a tenant's names in this body.
     pub renames: Option<Arc<Renames>>,
     /// New value of `model`.
@@ -119,6 +121,7 @@ fn edit_members(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Result
             "priority" if plan.removes_priority => out.drop_member(),
             "rid" | "request_id" if plan.removes_ids => out.drop_member(),
             key if REMOVED.contains(&key) && !plan.keeps_reserved => out.drop_member(),
+            key if plan.guard.is_some_and(|(guard, _)| guard == key) => out.drop_member(),
             key if plan.replaced.iter().any(|(replaced, _)| *replaced == key) => out.drop_member(),
             key if (key == EXTRA_ARGUMENTS || key == SAMPLING.0) && !plan.keeps_reserved => {
                 match without_removed(value, key == SAMPLING.0)? {
@@ -154,6 +157,9 @@ fn edit_members(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Result
     }
     if let Some(salt) = &plan.cache_salt {
         out.add(format!("\"cache_salt\":{}", serde_json::Value::from(salt.as_str())));
+    }
+    if let Some((key, json)) = plan.guard {
+        out.add(format!("\"{key}\":{json}"));
     }
     if let Some(model) = &plan.model {
         out.add(format!("\"model\":{}", serde_json::Value::from(model.as_str())));

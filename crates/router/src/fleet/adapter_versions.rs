@@ -1,74 +1,84 @@
-//! Keeps one version of each adapter in use. The later load wins, and requests are rejected while no version does.
+//! Keeps one version of each adapter in use: the latest that can serve a request.
 
 use std::collections::{BTreeMap, HashMap};
 
-use cairn_checks::thresholds::ADAPTER_UPDATE_MS;
+use cairn_index::Role;
 use cairn_proto::v1::KeptAdapter;
 
-use super::engines::Engine;
-use super::pool::{LoadedVersion, Pool};
-use crate::error::ApiError;
+use super::engines::{Engine, Loaded};
+use super::pool::{AdapterLoad, Pool, Worker};
 
-/// Finds the version of each adapter that was loaded last, and keeps requests from the workers with another one.
-pub(super) fn settle(pool: &mut Pool) {
-    let mut loads: BTreeMap<String, BTreeMap<String, u64>> = BTreeMap::new();
+/// The workers that have an adapter from one path.
+#[derive(Default)]
+struct Holders {
+    /// When a running engine last loaded it, in ms since the Unix epoch.
+    loaded_ms: u64,
+    /// When the first of these engines listed it.
+    listed_ms: Option<u64>,
+    has_prefill: bool,
+    has_decode: bool,
+}
+
+impl Holders {
+    fn add(&mut self, worker: &Worker, loaded: &Loaded) {
+        self.loaded_ms = self.loaded_ms.max(loaded.since_ms);
+        self.listed_ms = Some(
+            self.listed_ms
+                .map_or(loaded.listed_ms, |first| first.min(loaded.listed_ms)),
+        );
+        let role = worker.spec.role;
+        self.has_prefill |= role != Role::Decode || worker.dialect().halves_serve_whole();
+        self.has_decode |= role != Role::Prefill;
+    }
+
+    /// The greatest gets the requests. An old engine that restarts with the old version doesn't make that version the later one.
+    fn rank(&self) -> (bool, u64) {
+        let came_ms = self.loaded_ms.max(self.listed_ms.unwrap_or(0));
+        (self.has_prefill && self.has_decode, came_ms)
+    }
+}
+
+/// Finds the version of each adapter that gets requests, and keeps them from the workers with another one.
+pub(super) fn settle(pool: &mut Pool, kept: &Kept) {
+    kept.hide_outdated(pool);
+    let mut versions: BTreeMap<String, BTreeMap<String, Holders>> = BTreeMap::new();
     for worker in &pool.workers {
         let Some(served) = worker.engine.served() else { continue };
         if worker.draining || worker.engine.is_down() {
             continue;
         }
-        for (name, loaded) in served
-            .adapters
-            .iter()
-            .filter(|(name, _)| worker.adapter(name).is_some())
-        {
+        let listed = served.adapters.iter();
+        for (name, loaded) in listed.filter(|(name, _)| worker.adapter(name).is_some()) {
             if let Some(path) = &loaded.path {
-                let last_ms = loads.entry(name.clone()).or_default().entry(path.clone()).or_default();
-                *last_ms = loaded.since_ms.max(*last_ms);
+                let paths = versions.entry(name.clone()).or_default();
+                paths.entry(path.clone()).or_default().add(worker, loaded);
             }
         }
     }
 
-    for (name, paths) in loads {
-        let Some((path, &loaded_ms)) = paths.iter().max_by_key(|(_, at_ms)| **at_ms) else {
-            continue;
-        };
-        let is_tied = paths.values().filter(|at_ms| **at_ms == loaded_ms).count() > 1;
-        let conflict_ms = if is_tied { 0 } else { loaded_ms + ADAPTER_UPDATE_MS };
-        let version = LoadedVersion {
-            path: path.clone(),
-            conflict_ms: (paths.len() > 1).then_some(conflict_ms),
-        };
-        pool.adapter_versions.insert(name, version);
+    for (name, paths) in versions {
+        let version = pool.adapter_versions.entry(name).or_default();
+        version.has_others = paths.len() > 1;
+        version.load = (kept.unknown_before_ms).map(|at_ms| AdapterLoad {
+            at_ms,
+            is_reload: false,
+        });
+        // A router that has found both versions at its start takes the path that sorts last, as all such routers do.
+        let chosen = paths.into_iter().max_by_key(|(_, holders)| holders.rank());
+        version.path = chosen.map(|(path, _)| path).unwrap_or_default();
+    }
+    for (name, call) in kept.calls.get(&pool.name).into_iter().flatten() {
+        pool.adapter_versions.entry(name.clone()).or_default().load = Some(call.load);
     }
 
     for worker in &mut pool.workers {
         let Some(served) = worker.engine.served() else { continue };
         worker.adapters.retain(|name| {
             let own = served.adapters.get(name).and_then(|loaded| loaded.path.as_ref());
-            let both = own.zip(pool.adapter_versions.get(name));
-            both.is_none_or(|(own, used)| *own == used.path)
+            let used = pool.adapter_versions.get(name).filter(|used| !used.path.is_empty());
+            own.zip(used).is_none_or(|(own, used)| *own == used.path)
         });
     }
-}
-
-/// Fails if a request for `adapter` could get different versions from the engines of `pools`. Only this router follows an update
-/// in progress, so `is_routed_here` is false for a request that another router gets.
-pub(crate) fn check<'a>(
-    pools: impl Iterator<Item = &'a Pool>,
-    adapter: &str,
-    is_routed_here: bool,
-) -> Result<(), ApiError> {
-    let mut first = None;
-    for version in pools.filter_map(|pool| pool.adapter_versions.get(adapter)) {
-        let is_conflict = |from_ms| !is_routed_here || from_ms < crate::runtime::now_ms();
-        if version.conflict_ms.is_some_and(is_conflict) || *first.get_or_insert(&version.path) != &version.path {
-            let message = "engines have loaded this adapter from different paths, so they could answer with different weights; \
-                           have the operator unload it through a router, and load the right version there";
-            return Err(ApiError::unavailable("adapter_conflict", message));
-        }
-    }
-    Ok(())
 }
 
 /// An engine's version of a kept adapter.
@@ -81,19 +91,36 @@ pub(crate) enum Version {
     Newer,
 }
 
-/// The path and the time of each kept adapter, by pool and name.
+/// An operator's last call for an adapter.
+struct Call {
+    /// `None` if it has unloaded the adapter.
+    path: Option<String>,
+    load: AdapterLoad,
+}
+
+/// The operators' last calls, by pool and name.
 #[derive(Default)]
-pub(crate) struct Kept(HashMap<String, HashMap<String, (String, u64)>>);
+pub(crate) struct Kept {
+    calls: HashMap<String, HashMap<String, Call>>,
+    /// The start of a router that can't know the calls of its earlier runs, in ms since the Unix epoch. Any adapter may have been
+    /// loaded again until then.
+    pub unknown_before_ms: Option<u64>,
+}
 
 impl Kept {
     pub(crate) fn of(adapters: &[KeptAdapter]) -> Self {
         let mut kept = Self::default();
         for adapter in adapters {
             let request: serde_json::Value = serde_json::from_str(&adapter.request).unwrap_or_default();
-            if let Some(path) = request["lora_path"].as_str() {
-                let of_pool = kept.0.entry(adapter.pool.clone()).or_default();
-                of_pool.insert(adapter.name.clone(), (path.to_owned(), adapter.at_ms));
-            }
+            let call = Call {
+                path: request["lora_path"].as_str().map(str::to_owned),
+                load: AdapterLoad {
+                    at_ms: adapter.at_ms,
+                    is_reload: adapter.is_reload,
+                },
+            };
+            let of_pool = kept.calls.entry(adapter.pool.clone()).or_default();
+            of_pool.insert(adapter.name.clone(), call);
         }
         kept
     }
@@ -103,11 +130,13 @@ impl Kept {
         let Some(served) = engine.served() else {
             return Version::Same;
         };
-        let kept = self.0.get(pool).and_then(|of_pool| of_pool.get(name));
+        let call = self.calls.get(pool).and_then(|of_pool| of_pool.get(name));
+        let kept = call.and_then(|call| Some((call.path.as_ref()?, call.load.at_ms)));
         match served.adapters.get(name).zip(kept) {
             _ if !served.has(name) => Version::Missing,
+            Some(_) if engine.missed_loads.lock().contains(name) => Version::Older,
             Some((own, (path, at_ms))) if own.path.as_ref().is_some_and(|own| own != path.trim_end_matches('/')) => {
-                if own.since_ms > *at_ms {
+                if own.since_ms > at_ms {
                     Version::Newer
                 } else {
                     Version::Older
@@ -118,8 +147,8 @@ impl Kept {
     }
 
     /// Keeps the requests of each adapter from the workers that have an older version.
-    pub(super) fn hide_outdated(&self, pool: &mut Pool) {
-        for worker in pool.workers.iter_mut().filter(|_| self.0.contains_key(&pool.name)) {
+    fn hide_outdated(&self, pool: &mut Pool) {
+        for worker in pool.workers.iter_mut().filter(|_| self.calls.contains_key(&pool.name)) {
             worker
                 .adapters
                 .retain(|name| self.version(&pool.name, name, &worker.engine) != Version::Older);

@@ -51,6 +51,8 @@ pub(crate) struct Cluster {
     pub name_searches: NameSearches,
     pub peer_links: Arc<PeerLinks>,
     reading: Fresh<()>,
+    /// In ms since the Unix epoch.
+    started_ms: u64,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
     /// Notified when the fleet has to be rebuilt.
@@ -62,12 +64,13 @@ impl Cluster {
     pub(crate) fn new(live: Arc<Live>, keys: EngineKeys) -> Self {
         let config = &live.host;
         let changed = Arc::new(Notify::new());
+        let memory = Memory::new(Arc::clone(&changed));
         Self {
             view: Arc::new(View::new(!config.index.is_empty(), Arc::clone(&changed))),
-            engines: Arc::new(Engines::new(keys)),
+            engines: Arc::new(Engines::new(keys, Arc::clone(&memory.last_tenants))),
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),
-            memory: Memory::default(),
+            memory,
             listed: List::of(config),
             experts: Experts::default(),
             routers: Routers::default(),
@@ -75,6 +78,7 @@ impl Cluster {
             name_searches: NameSearches::default(),
             peer_links: Arc::default(),
             reading: Fresh::default(),
+            started_ms: crate::runtime::now_ms(),
             has_started: std::sync::OnceLock::new(),
             changed,
             live,
@@ -99,7 +103,8 @@ impl Cluster {
     /// Builds a new fleet, and forgets engines that have left. Returns the fleet and the added engines. Requests use
     /// the fleet after [`Cluster::set_fleet`].
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
-        let (began, kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
+        let (began, mut kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
+        kept.unknown_before_ms = (config.data_dir.is_empty() && config.index.is_empty()).then_some(self.started_ms);
         let has_experts = |pool: &str| self.experts.of(pool);
         let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines, has_experts);
         self.experts.retain(|pool| fleet.pool(pool).is_some());

@@ -4,9 +4,9 @@
 //! agent is down, and the reverse. Circuit breakers and back-pressure belong to `cairn-routing`. A refused connection
 //! counts as a failed check.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use cairn_facts::{Dialect, Place, Present, Priorities, Settings, dialect};
@@ -21,7 +21,9 @@ use crate::api::Endpoint;
 
 use crate::fleet::common_pauses::CommonPauses;
 use crate::fleet::edits::Edits;
+use crate::fleet::last_tenants::LastTenants;
 use crate::fleet::pause::Pause;
+use crate::fleet::run::Run;
 use crate::fleet::transfers::Transfers;
 use crate::runtime::fresh::Fresh;
 use crate::upstream::Origin;
@@ -33,6 +35,8 @@ pub(crate) struct Loaded {
     pub path: Option<String>,
     /// When the adapter appeared, in ms since the Unix epoch; 0 if the engine may have started with the adapter.
     pub since_ms: u64,
+    /// When the router first found it there, whichever way it came.
+    pub listed_ms: u64,
 }
 
 /// Number of consecutive failed checks that make an engine unhealthy.
@@ -91,6 +95,15 @@ pub(crate) struct Engine {
     last_failed: Mutex<(Endpoint, bool)>,
     pub outcomes: super::outcomes::Outcomes,
     pub unsalted: super::unsalted::Unsalted,
+    pub run: Run,
+    /// The records of all engines.
+    pub last_tenants: Arc<LastTenants>,
+    /// The adapters whose last load has failed on this engine, and succeeded on others.
+    pub missed_loads: Mutex<BTreeSet<String>>,
+    /// The name of its weights in the router's configuration.
+    pub revision_name: OnceLock<String>,
+    /// When the router learned of the engine, in ms since the Unix epoch; 0 once its models have been read.
+    added_ms: AtomicU64,
     /// For the loads that the router reads itself.
     pub(super) stale_load: Mutex<cairn_facts::StaleLoad>,
     health: AtomicU8,
@@ -196,6 +209,11 @@ impl Engine {
             last_failed: Mutex::new((Endpoint::Completions, false)),
             outcomes: Default::default(),
             unsalted: Default::default(),
+            run: Run::default(),
+            last_tenants: Arc::default(),
+            missed_loads: Mutex::default(),
+            revision_name: OnceLock::new(),
+            added_ms: AtomicU64::new(0),
             stale_load: Mutex::default(),
             failure: Mutex::new(None),
             serves: AtomicBool::new(false),
@@ -242,7 +260,13 @@ impl Engine {
         }
         self.run_outdated.store(true, Ordering::Release);
         self.health.store(Health::Unhealthy as u8, Ordering::Release);
+        self.run.may_have_ended();
         self.check_now();
+    }
+
+    /// Engines that the router learns of together count as equally old, whichever answers first.
+    pub(super) fn set_added_ms(&self, now_ms: u64) {
+        self.added_ms.store(now_ms, Ordering::Relaxed);
     }
 
     /// Checks the engine immediately, because a request failed in a way that a restart explains.
@@ -545,10 +569,15 @@ impl Engine {
     /// Records what the engine serves. Returns whether that changed.
     pub(crate) fn set_served(&self, mut served: Served) -> bool {
         let mut known = self.models.lock();
-        if let Some(before) = known.as_ref().filter(|_| !self.run_outdated.load(Ordering::Acquire)) {
-            for (name, adapter) in &mut served.adapters {
-                let same = before.adapters.get(name).filter(|old| old.path == adapter.path);
-                adapter.since_ms = same.map_or_else(crate::runtime::now_ms, |old| old.since_ms);
+        let (now_ms, added_ms) = (crate::runtime::now_ms(), self.added_ms.swap(0, Ordering::Relaxed));
+        let has_run_on = known.is_some() && !self.run_outdated.load(Ordering::Acquire);
+        for (name, adapter) in &mut served.adapters {
+            let before = known.as_ref().and_then(|before| before.adapters.get(name));
+            let same = before.filter(|old| old.path == adapter.path);
+            let first_ms = if added_ms > 0 { added_ms } else { now_ms };
+            adapter.listed_ms = same.map_or(first_ms, |old| old.listed_ms);
+            if has_run_on {
+                adapter.since_ms = same.map_or(now_ms, |old| old.since_ms);
             }
         }
         let has_changed = known.as_deref() != Some(&served);
@@ -572,7 +601,18 @@ impl Engine {
                 self.run_outdated.store(true, Ordering::Release);
                 // A late check has taken as long as two others.
                 let is_late = matches!(failure, CheckFailure::Late(_) | CheckFailure::Frozen(_));
-                if self.failed_checks.fetch_add(1, Ordering::Relaxed) + 1 >= FAILED_CHECKS_MAX || is_late {
+                if !matches!(failure, CheckFailure::Late(_)) {
+                    self.run.may_have_ended();
+                }
+                let failed_checks = self.failed_checks.fetch_add(1, Ordering::Relaxed) + 1;
+                if failed_checks >= FAILED_CHECKS_MAX || is_late {
+                    // An engine that is silent or reports an error may still have its process.
+                    if matches!(failure, CheckFailure::Down(_)) {
+                        let now_ms = crate::runtime::now_ms();
+                        self.run
+                            .has_ended(now_ms, !self.is_down() || failed_checks == FAILED_CHECKS_MAX);
+                        self.last_tenants.clear(self.tag, now_ms);
+                    }
                     *self.failure.lock() = Some(failure);
                     self.health.store(Health::Unhealthy as u8, Ordering::Release);
                 }

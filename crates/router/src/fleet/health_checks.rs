@@ -19,7 +19,7 @@ use crate::fleet::known_engines::Engines;
 use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::properties::{read_fingerprint, read_models, read_settings};
 use crate::fleet::reread::Reread;
-use crate::fleet::salts::MISSING_FACTS_REMEDY;
+use crate::fleet::salts::harm::MISSING_FACTS_REMEDY;
 use crate::upstream::Upstream;
 
 /// A check that takes longer has failed. An engine's server answers late while reading long prompts.

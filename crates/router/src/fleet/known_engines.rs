@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 
 use crate::access::engine_keys::EngineKeys;
 use crate::fleet::engines::Engine;
+use crate::fleet::last_tenants::LastTenants;
 
 /// All known engines by URL. An engine's state survives a rebuild of the fleet.
 #[derive(Default)]
@@ -15,15 +16,17 @@ pub(crate) struct Engines {
     /// Removed engines that are still in use.
     removed: Mutex<Vec<Weak<Engine>>>,
     keys: EngineKeys,
+    last_tenants: Arc<LastTenants>,
 }
 
 impl Engines {
     /// No engine is known yet.
-    pub(crate) fn new(keys: EngineKeys) -> Self {
+    pub(crate) fn new(keys: EngineKeys, last_tenants: Arc<LastTenants>) -> Self {
         Self {
             by_url: DashMap::new(),
             removed: Mutex::default(),
             keys,
+            last_tenants,
         }
     }
 
@@ -35,6 +38,7 @@ impl Engines {
         }
         let mut added = Engine::new(url, self.keys.of(url))?;
         added.admin_key = self.keys.admin_of(url);
+        added.last_tenants = Arc::clone(&self.last_tenants);
         let added = Arc::new(added);
         self.by_url.insert(url.to_string(), Arc::clone(&added));
         Some((added, true))

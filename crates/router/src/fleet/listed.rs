@@ -114,6 +114,9 @@ impl Listed {
     /// Adds the engine's ranks to the model's pool.
     pub(super) fn add_to(&self, pools: &mut Vec<Pool>, positions: &mut Positions, engine: &Arc<Engine>) {
         let (configured, served) = (&self.config, engine.served().unwrap_or_default());
+        if !configured.revision.is_empty() {
+            engine.revision_name.get_or_init(|| configured.revision.clone());
+        }
         let name = match (
             self.pool.get().unwrap_or(&configured.pool).as_str(),
             served.models.first(),
@@ -154,8 +157,7 @@ impl Listed {
                     .map(Arc::from),
                 lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
                 group: None,
-                salting: Default::default(),
-                unindexed_store: None,
+                caches: Default::default(),
                 draining: false,
                 sync_state: SyncState::Degraded(DegradedReason::NoEvents),
                 source: String::new(),
@@ -176,7 +178,7 @@ impl Listed {
         let description = Description {
             bootstrap: self.bootstrap.clone(),
             stages: stages.unwrap_or(0).max(1),
-            caching: (engine.settings().unwrap_or_default().cache).caching(engine.origin.hostname()),
+            caching: (engine.settings().unwrap_or_default().cache).caching(engine.origin.hostname(), false),
             ..Description::new(engine_type)
         };
         WorkerSpec {

@@ -233,6 +233,7 @@ impl LoadSink for LoadSync {
                         });
                     }
                     if load.healthy && report.age <= cairn_routing::REPORT_TTL {
+                        engine.run.report(load.run);
                         self.readings.note(worker, report, &routing.status().load(worker));
                     }
                     watch_pauses(&routing, &fleet, rank, &load, now.since(report.age));
@@ -246,12 +247,11 @@ impl LoadSink for LoadSync {
                     self.cluster
                         .routers
                         .heard(&frame.router, url, std::time::Instant::now());
-                    if frame
-                        .notes
-                        .take()
-                        .is_some_and(|notes| self.cluster.memory.merge(notes.adapters))
-                    {
-                        self.cluster.rebuild();
+                    if let Some(notes) = frame.notes.take() {
+                        self.cluster.memory.last_tenants.merge(notes.last_tenants);
+                        if self.cluster.memory.merge(notes.adapters) {
+                            self.cluster.rebuild();
+                        }
                     }
                     routing.handle_frame(now, &from_proto(frame));
                 }

@@ -1,15 +1,19 @@
-//! State that a router keeps while engines are unavailable: the names of models and adapters, and the adapters that
-//! operators have loaded.
+//! State that a router keeps while engines are unavailable: the names of models and adapters, the adapters that
+//! operators have loaded, and the [engines' last tenants](super::last_tenants).
 //!
 //! Routers exchange the adapters, and each router writes everything to its data directory. A retired name is kept like an
 //! unloaded adapter, so that the other routers learn of it in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use cairn_proto::v1::KeptAdapter;
+use cairn_proto::v1::{KeptAdapter, LastTenant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use super::last_tenants::LastTenants;
 
 /// Name of the file in the data directory.
 const FILE: &str = "memory.json";
@@ -36,11 +40,18 @@ struct Stored {
     /// By pool: the adapters that its engines listed when they last ran.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     listed_adapters: BTreeMap<String, Vec<String>>,
+    /// The pool and the name of each of the `adapters` whose call was a reload.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    reloads: BTreeSet<(String, String)>,
+    /// The fields of each [`LastTenant`], in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    last_tenants: Vec<[u64; 5]>,
 }
 
 /// The memory of one router.
 #[derive(Default)]
 pub(crate) struct Memory {
+    pub last_tenants: Arc<LastTenants>,
     stored: Mutex<Stored>,
     /// The file's path and contents.
     file: Mutex<Option<(PathBuf, Stored)>>,
@@ -49,6 +60,14 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
+    /// `changed` is notified when something new has to be saved.
+    pub(super) fn new(changed: Arc<Notify>) -> Self {
+        Self {
+            last_tenants: Arc::new(LastTenants::new(changed)),
+            ..Self::default()
+        }
+    }
+
     /// Reads the file in `data_dir`, and writes there from now on. A file that can't be read is left unchanged.
     pub(crate) fn open(&self, data_dir: &str) {
         if data_dir.is_empty() {
@@ -58,6 +77,15 @@ impl Memory {
         match read(&path) {
             Ok(stored) => {
                 self.stored.lock().clone_from(&stored);
+                let rows = stored.last_tenants.iter();
+                self.last_tenants
+                    .merge(rows.map(|&[engine, model, name, secret, at_ms]| LastTenant {
+                        engine,
+                        model,
+                        name,
+                        secret,
+                        at_ms,
+                    }));
                 *self.inherited.lock() = stored.models.keys().cloned().collect();
                 *self.file.lock() = Some((path, stored));
             }
@@ -71,6 +99,10 @@ impl Memory {
 
     /// Writes the file if something has changed.
     pub(crate) fn save(&self) {
+        let records = self.last_tenants.all().into_iter();
+        let rows = records.map(|last| [last.engine, last.model, last.name, last.secret, last.at_ms]);
+        self.stored.lock().last_tenants = rows.collect();
+
         let mut file = self.file.lock();
         let Some((path, saved)) = file.as_mut().filter(|(_, saved)| *saved != *self.stored.lock()) else {
             return;
@@ -130,6 +162,7 @@ impl Memory {
         let stored = &mut *self.stored.lock();
         stored.models.retain(|name, _| !inherited.contains(name));
         stored.adapters.retain(|pool, _| !inherited.contains(pool));
+        stored.reloads.retain(|(pool, _)| !inherited.contains(pool));
         !inherited.is_empty()
     }
 
@@ -143,8 +176,8 @@ impl Memory {
             self.set_adapter(KeptAdapter {
                 pool: pool.to_owned(),
                 name,
-                request: String::new(),
                 at_ms: now_ms,
+                ..KeptAdapter::default()
             })
         })
     }
@@ -181,6 +214,7 @@ impl Memory {
                 name: name.clone(),
                 request: request.clone(),
                 at_ms: *at_ms,
+                is_reload: stored.reloads.contains(&(pool.clone(), name.clone())),
             }));
         }
         all
@@ -190,6 +224,7 @@ impl Memory {
     /// if there is no room.
     pub(crate) fn set_adapter(&self, mut adapter: KeptAdapter) -> bool {
         let known = self.stored.lock().time_of(&adapter);
+        adapter.is_reload |= known.is_some();
         adapter.at_ms = adapter.at_ms.max(known.map_or(0, |at| at.saturating_add(1)));
         self.merge(vec![adapter])
     }
@@ -206,7 +241,17 @@ impl Memory {
             let known = stored.time_of(&adapter);
             let added = size(&adapter.pool, &adapter.name, &adapter.request);
             let fits = bytes + added <= ADAPTER_BYTES_MAX || (known.is_some() && adapter.request.is_empty());
-            if fits && known.is_none_or(|at| at < adapter.at_ms) {
+            if !fits || known.is_some_and(|at| at > adapter.at_ms) {
+                continue;
+            }
+            let key = (adapter.pool.clone(), adapter.name.clone());
+            let is_later = known != Some(adapter.at_ms);
+            if adapter.is_reload && !adapter.request.is_empty() {
+                has_changed |= stored.reloads.insert(key);
+            } else if is_later {
+                stored.reloads.remove(&key);
+            }
+            if is_later {
                 let of_pool = stored.adapters.entry(adapter.pool).or_default();
                 of_pool.insert(adapter.name, (adapter.request, adapter.at_ms));
                 (bytes, has_changed) = (bytes + added, true);
@@ -254,7 +299,18 @@ mod tests {
             name: "sql".into(),
             request: request.into(),
             at_ms,
+            is_reload: false,
         }
+    }
+
+    #[test]
+    fn load_after_any_call_is_a_reload_for_all_routers() {
+        let [one, other] = [(); 2].map(|()| Memory::default());
+        assert!(one.set_adapter(adapter("{}", 5)) && !one.adapters()[0].is_reload);
+        assert!(one.set_adapter(adapter("", 6)) && one.set_adapter(adapter("{}", 7)));
+        // A router of the last release passes the entry on without the flag.
+        assert!(other.merge(vec![adapter("{}", 7)]) && other.merge(one.adapters()));
+        assert!(!other.merge(vec![adapter("{}", 7)]) && other.adapters()[0].is_reload);
     }
 
     #[test]

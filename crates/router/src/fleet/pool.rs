@@ -1,10 +1,8 @@
 //! A pool: the workers that serve one model, and what they have in common.
 
+mod caches;
 mod loaded_version;
-mod own_salts;
 mod revisions;
-mod salting;
-mod unindexed_stores;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +18,8 @@ use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::salt_hashing::SaltHashing;
 use crate::fleet::stores::Store;
 
-pub(crate) use loaded_version::LoadedVersion;
-pub(crate) use salting::Doubt;
+pub(crate) use caches::{Doubt, Keeping, PerRun};
+pub(crate) use loaded_version::{AdapterLoad, LoadedVersion};
 pub(crate) use worker::{Group, Worker};
 
 /// Name of the pool of engines whose model isn't known yet.
@@ -59,7 +57,7 @@ pub(crate) struct Pool {
     pub chunk_rules: Vec<ChunkRule>,
     /// Those stores.
     pub stores: Vec<Store>,
-    /// The version of each adapter whose path the engines report.
+    /// The version of each adapter whose path the engines report, or that a router has loaded or unloaded.
     pub adapter_versions: BTreeMap<String, LoadedVersion>,
     pub directories: super::directories::Directories,
     /// Whether some engines can read cached blocks of others.
@@ -74,11 +72,15 @@ pub(crate) struct Pool {
     pub chat_rules: RuleSet,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
-    /// The [salt of their own](salting::Salting::own) that suits all workers: each has it, or has the same weights and needs none.
+    /// The [salt of their own](caches::Caches::salt) that suits all workers: each has it, or has the same weights and needs none.
     pub salt: Option<u64>,
+    /// Whether any worker also needs its run in the salt. No store then has chunks under the names that routers compute.
+    pub has_run_salts: bool,
+    /// Whether the KV events of all workers lack the salt.
+    pub hides_salts: bool,
     /// The paths at which block keys have the salt.
     pub salted_paths: SaltedPaths,
-    /// The paths at which the salt of all workers is [trusted](salting::Salting::trusted).
+    /// The paths at which the salt of all workers is [trusted](caches::Caches::trusted).
     pub trusted_paths: SaltedPaths,
     /// How all workers hash salts; `None` if they differ, or their KV events name the salt.
     pub salt_hashing: Option<SaltHashing>,
@@ -95,9 +97,14 @@ pub(crate) fn variants_of(pool: &Arc<Pool>) -> &[Arc<Pool>] {
 }
 
 impl Pool {
-    /// Whether any worker has a [salt of its own](salting::Salting::own).
+    /// Whether any worker has a [salt of its own](caches::Caches::salt).
     pub(crate) fn has_own_salts(&self) -> bool {
-        self.workers.iter().any(|worker| worker.salting.own.is_some())
+        self.workers.iter().any(|worker| worker.caches.salt.is_some())
+    }
+
+    /// Whether routers can compute the names of a prompt's chunks or files.
+    pub(crate) fn has_named_chunks(&self) -> bool {
+        !self.has_run_salts && (!self.chunk_rules.is_empty() || !self.directories.rules.is_empty())
     }
 
     /// A pool without workers.
@@ -126,6 +133,8 @@ impl Pool {
             chat_rules: RuleSet::of([dialect(EngineType::FALLBACK).chat], &[]),
             variant: 0,
             salt: None,
+            has_run_salts: false,
+            hides_salts: false,
             salted_paths: SaltedPaths::ALL,
             trusted_paths: SaltedPaths::ALL,
             salt_hashing: None,
@@ -137,8 +146,7 @@ impl Pool {
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
         revisions::assign(&mut self.workers, !self.stores.is_empty());
-        own_salts::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
-        unindexed_stores::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
+        caches::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);
@@ -243,11 +251,17 @@ impl Pool {
         (&self.name, fingerprint).hash(&mut hasher);
         self.variant = hasher.finish();
         self.salt = common_salt(&self.workers);
-        let saltings = || self.workers.iter().map(|worker| &worker.salting);
-        let caching = saltings().filter(|salting| !salting.reuses_no_blocks);
-        let salted = caching.map(|salting| salting.paths).reduce(SaltedPaths::union);
+        let caches = || self.workers.iter().map(|worker| &worker.caches);
+        self.has_run_salts = caches().any(|caches| caches.per_run.is_some());
+        let supports = || {
+            caches()
+                .filter(|caches| caches.keeping != Keeping::Nothing)
+                .map(|caches| caches.support)
+        };
+        self.hides_salts = supports().all(|support| support.is_hidden_in_events) && supports().next().is_some();
+        let salted = supports().map(|support| support.paths).reduce(SaltedPaths::union);
         self.salted_paths = salted.unwrap_or(SaltedPaths::ALL);
-        let trusted = saltings().map(salting::Salting::trusted);
+        let trusted = caches().map(caches::Caches::trusted);
         self.trusted_paths = trusted.fold(SaltedPaths::ALL, SaltedPaths::intersection);
         let mut hashings = self.workers.iter().map(|worker| SaltHashing::of(&worker.spec));
         let first = hashings.next().flatten();
@@ -346,17 +360,18 @@ impl Pool {
 struct KeyRule {
     salt: Option<u64>,
     paths: SaltedPaths,
+    is_hidden_in_events: bool,
     hashing: Option<SaltHashing>,
 }
 
 /// Groups the workers at `positions`. Any paths suit a worker that reuses no blocks, such as a decode engine of SGLang. It joins
 /// the largest group of its peers, because each further group tokenizes every request once more.
 fn by_key_rule(workers: &[Worker], mut positions: Vec<usize>) -> impl Iterator<Item = Vec<usize>> + use<> {
-    positions.sort_by_cached_key(|at| workers[*at].salting.reuses_no_blocks);
+    positions.sort_by_cached_key(|at| workers[*at].caches.keeping == Keeping::Nothing);
     let mut groups: BTreeMap<KeyRule, Vec<usize>> = BTreeMap::new();
     for at in positions {
         let mut rule = key_rule(&workers[at]);
-        if workers[at].salting.reuses_no_blocks {
+        if workers[at].caches.keeping == Keeping::Nothing {
             let peers = groups
                 .iter()
                 .filter(|(other, _)| (other.salt, other.hashing) == (rule.salt, rule.hashing));
@@ -378,15 +393,16 @@ fn key_rule(worker: &Worker) -> KeyRule {
         "/v1/messages",
     ]);
     KeyRule {
-        salt: worker.salting.own,
-        paths: worker.salting.paths.intersection(OF_ALL_FAMILIES),
+        salt: worker.caches.salt,
+        paths: worker.caches.support.paths.intersection(OF_ALL_FAMILIES),
+        is_hidden_in_events: worker.caches.support.is_hidden_in_events,
         hashing: SaltHashing::of(&worker.spec),
     }
 }
 
 /// See [`Pool::salt`].
 fn common_salt(workers: &[Worker]) -> Option<u64> {
-    let salt_of = |worker: &Worker| worker.salting.own;
+    let salt_of = |worker: &Worker| worker.caches.salt;
     let (first, salt) = workers.iter().find_map(|worker| Some((worker, salt_of(worker)?)))?;
     let suits = |worker: &Worker| salt_of(worker).map_or(worker.revision == first.revision, |own| own == salt);
     workers.iter().all(suits).then_some(salt)

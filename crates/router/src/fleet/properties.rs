@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_facts::{CacheFacts, EngineMetrics, Models, Present, ReadError, Settings, dialect, is_unanswered};
+use cairn_facts::{CacheFacts, EngineMetrics, Models, Present, ReadError, Settings, Tasks, dialect, is_unanswered};
 use http::StatusCode;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -58,8 +58,12 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     let known = engine.served().filter(|_| !lacks_present).unwrap_or_default();
     let present = present.unwrap_or_else(|_| known.present.clone());
     let adapters = models.adapters.into_iter().map(|adapter| {
-        let path = adapter.path;
-        (adapter.name, Loaded { path, since_ms: 0 })
+        let loaded = Loaded {
+            path: adapter.path,
+            since_ms: 0,
+            listed_ms: 0,
+        };
+        (adapter.name, loaded)
     });
     Some(Served {
         models: models.names,
@@ -101,7 +105,36 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
             Err(_) => engine.settings().is_some_and(|before| before.model_obeys_salt),
         };
     }
+    measure_caches(engine, upstream, &mut settings).await;
     engine.set_settings(settings) || has_changed
+}
+
+/// Adds what an engine's pages don't say about its caches.
+async fn measure_caches(engine: &Engine, upstream: &Upstream, settings: &mut Settings) {
+    let (api, before) = (EngineApi::new(engine, upstream, TIMEOUT), engine.settings());
+    let Some(served) = engine.served() else { return };
+    if served.owner.is_none() && settings.version.is_none() {
+        let was_off = || {
+            before
+                .as_ref()
+                .is_some_and(|before| before.cache.prefix_caching == Some(false))
+        };
+        if Tasks::are_of_an_encoder(&api).await.unwrap_or_else(was_off) {
+            settings.cache.prefix_caching.get_or_insert(false);
+        }
+    }
+    if engine.is_registered() {
+        return;
+    }
+
+    engine.run.report(settings.run);
+    if let Some(model) = served.models.first().filter(|_| engine.revision_name.get().is_some()) {
+        let post = |path, body: String| async move {
+            let sent = send(upstream, EngineRequest::own(engine, path, body.into()), TIMEOUT).await;
+            sent.is_ok_and(|(status, _)| status.is_success())
+        };
+        settings.test_connector(&api, model, before.as_deref(), post).await;
+    }
 }
 
 /// Whether the engine has the route, or may have it. Its settings could then show a cache that ignores the salt.
@@ -134,8 +167,9 @@ async fn version_and_reuse(engine: &Engine, api: &EngineApi<'_>) -> Result<Setti
         EngineMetrics::read(api, engine.engine_type())
     );
     let mut settings = settings?;
+    settings.run = page.as_ref().ok().and_then(|page| page.as_ref()?.run());
     settings.cache = match page.map_err(ReadError::Request) {
-        Ok(page) => CacheFacts::of_reuse(&page.unwrap_or_default()),
+        Ok(page) => CacheFacts::of_reuse(&page.unwrap_or_default(), ""),
         Err(error) if hides_settings(&error) => return Err(error),
         Err(_) => engine.settings().unwrap_or_default().cache.clone(),
     };

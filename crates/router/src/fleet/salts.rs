@@ -1,20 +1,17 @@
-//! What a request needs of `cache_salt`: which salt it has in block keys and at engines, and which workers must not get it.
+//! What a request needs of `cache_salt`, and which salt it has in block keys and at engines. [`harm`] says which workers must not get it.
+
+pub(crate) mod harm;
 
 use std::borrow::Cow;
 
 use cairn_facts::{KvPath, OtherSalt, SaltRules};
 use http::Method;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
 use crate::api::Endpoint;
-use crate::config::IgnoredSalt;
-use crate::error::ApiError;
-use crate::fleet::pool::{Doubt, Pool, Worker};
+use crate::fleet::last_tenants::TenantUse;
+use crate::fleet::pool::{Keeping, Pool, Worker};
 use crate::fleet::target::Target;
-
-/// What an operator can do about [`Worker::missing_facts`].
-pub(crate) const MISSING_FACTS_REMEDY: &str =
-    "let the router reach that route, also through any proxy in front of the engine, or run an agent for the engine";
 
 /// What a request needs of the engines' salts.
 #[derive(Clone, Copy, Default)]
@@ -22,17 +19,33 @@ pub(crate) struct SaltNeed {
     /// `None` if the request caches no KV.
     path: Option<KvPath>,
     /// Whether the request's own salt must keep it apart from other clients.
-    is_private: bool,
-    /// Stands for the request's adapter and its version. LMCache's keys have neither.
-    adapter: Option<u64>,
+    pub is_private: bool,
+    /// Whether the body has a member for which [some front ends drop the salt](cairn_facts::SaltGuard).
+    pub sheds_salt: bool,
+    /// `None` without tenants, or if all workers obey the salt.
+    pub tenant: Option<TenantUse>,
+    adapter: Option<AdapterNeed>,
 }
 
-/// What a worker could do wrong with a request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Harm {
-    OtherWeights,
-    OtherAdapter,
-    SharedPrompt,
+/// What a request's adapter adds to the bytes of its blocks.
+#[derive(Clone, Copy)]
+struct AdapterNeed {
+    /// Stands for the name, the path and the load. LMCache's keys have none of these, and vLLM's lack the load.
+    id: u64,
+    /// Whether a router has loaded it. It then needs a salt even in an engine's own cache.
+    is_kept: bool,
+    /// When a router loaded it in place of an earlier adapter, in ms since the Unix epoch.
+    reloaded_ms: Option<u64>,
+    /// Whether engines have it from several paths.
+    has_versions: bool,
+}
+
+/// The other worker of a disaggregated request.
+#[derive(Clone, Copy)]
+pub(crate) struct Partner<'a> {
+    pub worker: &'a Worker,
+    /// Whether a gateway's sidecar sends one body to both.
+    pub has_same_body: bool,
 }
 
 impl SaltNeed {
@@ -50,17 +63,32 @@ impl SaltNeed {
         }
     }
 
-    pub(crate) fn private(self, is_private: bool) -> Self {
-        Self { is_private, ..self }
-    }
-
-    /// The same for an adapter of `pool`.
-    pub(crate) fn with_adapter(self, pool: &Pool, adapter: Option<&str>) -> Self {
-        let adapter = adapter.map(|name| {
-            let path = pool.adapter_versions.get(name).map_or("", |version| &version.path);
-            xxh3_64(format!("{name}\0{path}").as_bytes())
-        });
-        Self { adapter, ..self }
+    /// The same for an adapter of `target`.
+    pub(crate) fn with_adapter(self, target: &Target<'_>, adapter: Option<&str>) -> Self {
+        let Some(name) = adapter else { return self };
+        let versions = || target.pools().filter_map(|pool| pool.adapter_versions.get(name));
+        let path = versions().next().map_or("", |version| &version.path);
+        let mut need = AdapterNeed {
+            id: xxh3_64(format!("{name}\0{path}").as_bytes()),
+            is_kept: false,
+            reloaded_ms: None,
+            has_versions: false,
+        };
+        for version in versions() {
+            need.has_versions |= version.has_others || version.path != path;
+            if version.path != path {
+                need.id = xxh3_64_with_seed(version.path.as_bytes(), need.id);
+            }
+            if let Some(load) = version.load {
+                need.id = xxh3_64_with_seed(&load.at_ms.to_le_bytes(), need.id);
+                need.is_kept = true;
+                need.reloaded_ms = need.reloaded_ms.max(load.is_reload.then_some(load.at_ms));
+            }
+        }
+        Self {
+            adapter: Some(need),
+            ..self
+        }
     }
 
     pub(crate) fn caches_kv(self) -> bool {
@@ -77,41 +105,74 @@ impl SaltNeed {
         if self.path.is_some_and(|path| !variant.salted_paths.has(path)) {
             return Cow::Borrowed("");
         }
-        self.for_all(variant, salt).map_or(Cow::Borrowed(salt), Cow::Owned)
+        // The index lists such engines' blocks without what routers add.
+        if self.path.is_none() || (variant.hides_salts && !variant.has_named_chunks()) {
+            return Cow::Borrowed(salt);
+        }
+        self.mixed(salt, variant.salt).map_or(Cow::Borrowed(salt), Cow::Owned)
     }
 
-    /// What replaces `salt` at a worker that has a salt of its own.
-    pub(crate) fn for_worker(self, worker: &Worker, salt: &str) -> Option<String> {
-        let own = worker.salting.own?;
-        worker.salting.paths.has(self.path?).then(|| self.mixed(salt, own))
-    }
+    /// What replaces `salt` at a worker; `None` if it stays.
+    pub(crate) fn for_worker(self, worker: &Worker, partner: Option<Partner<'_>>, salt: &str) -> Option<String> {
+        let path = self.path?;
+        let own = &worker.caches;
+        let other = partner.map(|partner| &partner.worker.caches);
+        let has_same_body = partner.is_some_and(|partner| partner.has_same_body);
+        if !own.support.paths.has(path) && !other.is_some_and(|other| has_same_body && other.support.paths.has(path)) {
+            return None;
+        }
 
-    /// The same at any worker of a pool.
-    pub(crate) fn for_all(self, pool: &Pool, salt: &str) -> Option<String> {
-        let own = pool.salt?;
-        pool.salted_paths.has(self.path?).then(|| self.mixed(salt, own))
+        // Both roles get the salt of the one that stores blocks. If both do, but in other layouts, they must not share one.
+        let of_bytes = match other.filter(|other| other.keeping == Keeping::Outside) {
+            None => own.salt,
+            Some(other) if own.keeping != Keeping::Outside => other.salt,
+            Some(_) if !has_same_body => own.salt,
+            Some(other) => match own.salt.zip(other.salt) {
+                Some((own, other)) if own != other => Some(rand::random()),
+                Some(_) | None => own.salt.or(other.salt),
+            },
+        };
+        let mixed = self.mixed(salt, of_bytes)?;
+        Some(with_runs(
+            mixed,
+            [worker].into_iter().chain(partner.map(|partner| partner.worker)),
+        ))
     }
 
     /// The same for another router, which may choose any worker of the target's pools. If the workers need different salts, no two
     /// requests may share blocks.
     pub(crate) fn for_any(self, target: &Target<'_>, salt: &str) -> Option<String> {
-        let first = target.pools().find(|pool| pool.has_own_salts())?;
-        let revision = first.workers.first().map(Worker::revision_id);
+        let path = self.path?;
+        if !target.pools().any(|pool| pool.salted_paths.has(path)) {
+            return None;
+        }
+        let Some(first) = target.pools().find(|pool| pool.has_own_salts()) else {
+            return self.mixed(salt, None);
+        };
+
+        let workers = || target.pools().flat_map(|pool| &pool.workers);
+        let one = first.workers.first()?;
         let other_pools = target.pools().filter(|pool| pool.name != first.name);
         let mut others = other_pools.flat_map(|pool| &pool.workers);
-        let common = match first.salt {
-            Some(salt) if others.all(|worker| Some(worker.revision_id()) == revision) => salt,
-            Some(_) | None => rand::random(),
+        let is_alike = |worker: &Worker| {
+            worker.revision_id() == one.revision_id()
+                && worker.spec.description.caching.layout == one.spec.description.caching.layout
         };
-        let path = self.path?;
-        let is_obeyed = target.pools().any(|pool| pool.salted_paths.has(path));
-        is_obeyed.then(|| self.mixed(salt, common))
+        let has_run_salts = target.pools().any(|pool| pool.has_run_salts);
+        let has_one_salt = others.all(is_alike)
+            && !self.adapter.is_some_and(|adapter| adapter.has_versions)
+            && (!has_run_salts || workers().all(|worker| worker.engine == one.engine));
+        let common = first.salt.filter(|_| has_one_salt).unwrap_or_else(rand::random);
+        Some(with_runs(self.mixed(salt, Some(common))?, [one]))
     }
 
-    /// Engines limit the length and the characters of a salt.
-    fn mixed(self, salt: &str, of_worker: u64) -> String {
-        let seed = of_worker ^ self.adapter.unwrap_or(0);
-        format!("{:032x}", xxh3_128_with_seed(salt.as_bytes(), seed))
+    /// `None` if nothing has to be mixed in. Engines limit the length and the characters of a salt.
+    fn mixed(self, salt: &str, of_worker: Option<u64>) -> Option<String> {
+        if of_worker.is_none() && !self.adapter.is_some_and(|adapter| adapter.is_kept) {
+            return None;
+        }
+        let seed = of_worker.unwrap_or(0) ^ self.adapter.map_or(0, |adapter| adapter.id);
+        Some(format!("{:032x}", xxh3_128_with_seed(salt.as_bytes(), seed)))
     }
 
     /// Whether engines with these rules accept `cache_salt` in the request.
@@ -127,96 +188,14 @@ impl SaltNeed {
         let is_rejected = endpoint == Endpoint::Other && at_other_paths.any(|salt| salt == OtherSalt::Rejected);
         !is_rejected && !pool.all_can(|dialect| !self.is_accepted(endpoint, &dialect.salt))
     }
-
-    fn harm(self, pool: &Pool, worker: &Worker) -> Option<Harm> {
-        let salting = &worker.salting;
-        if salting.trusted().has(self.path?) {
-            None
-        } else if salting.meets_other_weights {
-            Some(Harm::OtherWeights)
-        } else if self.adapter.is_some() && salting.doubt == Some(Doubt::Connector) {
-            Some(Harm::OtherAdapter)
-        } else if self.is_private && pool.settings.ignored_salt == IgnoredSalt::Reject {
-            Some(Harm::SharedPrompt)
-        } else {
-            None
-        }
-    }
-
-    /// Whether a worker must not get the request.
-    pub(crate) fn bars(self, pool: &Pool, worker: &Worker) -> bool {
-        self.harm(pool, worker).is_some()
-    }
-
-    /// The workers of a pool that must not get the request.
-    pub(crate) fn barred(self, pool: &Pool) -> impl Iterator<Item = &Worker> {
-        // Most requests need no look at the workers.
-        let workers = if self.is_met_by(pool) { &[][..] } else { &pool.workers };
-        workers.iter().filter(move |worker| self.bars(pool, worker))
-    }
-
-    /// The error for a request that only a barred worker of `pool` could serve.
-    pub(crate) fn rejection(self, pool: &Pool, barred: &Worker) -> ApiError {
-        let (cause, remedy) = match barred.salting.doubt {
-            Some(Doubt::Unread) => return unread_engine(&pool.name),
-            Some(Doubt::UnknownServer) => (
-                "this model's servers aren't known to obey `cache_salt`".to_owned(),
-                "Have the operator give each tenant servers of its own",
-            ),
-            Some(Doubt::Connector) => (
-                "this model's engines have a cache that ignores `cache_salt`, such as LMCache in their process"
-                    .to_owned(),
-                "Have the operator replace that cache",
-            ),
-            None => (
-                format!(
-                    "this model's engines aren't known to obey `cache_salt` at {}",
-                    self.path.map_or("", KvPath::name)
-                ),
-                "Use another path, or have the operator upgrade the engines",
-            ),
-        };
-        let (effect, alternative) = match self.harm(pool, barred) {
-            Some(Harm::OtherWeights) => (
-                "they could load the KV blocks of other weights and answer wrongly",
-                ", or give each revision a store or a folder of its own",
-            ),
-            Some(Harm::OtherAdapter) => (
-                "they could load the KV blocks of another adapter and answer wrongly",
-                "",
-            ),
-            Some(Harm::SharedPrompt) | None => (
-                "other clients could learn of the cached prompt",
-                ", or set ignored_salt = \"accept\" under the router's [[pool]] if clients may share a cache",
-            ),
-        };
-        ApiError::invalid("salt_ignored", format!("{cause}, so {effect}. {remedy}{alternative}"))
-    }
-
-    /// Records that a worker was barred.
-    pub(crate) fn note_barred(self, worker: &Worker) {
-        if let Some(path) = self.path
-            && worker.salting.meets_other_weights
-            && worker.salting.doubt != Some(Doubt::Unread)
-        {
-            worker.engine.unsalted.note(path);
-        }
-    }
-
-    /// Checks a request for another router, which may choose any worker of the pool.
-    pub(crate) fn check_all(self, pool: &Pool) -> Result<(), ApiError> {
-        self.barred(pool).for_each(|worker| self.note_barred(worker));
-        match self.barred(pool).next() {
-            Some(worker) => Err(self.rejection(pool, worker)),
-            None => Ok(()),
-        }
-    }
 }
 
-/// The error for a request that only an engine with [`Doubt::Unread`] could serve.
-pub(crate) fn unread_engine(pool: &str) -> ApiError {
-    let message = "an engine of this model hasn't reported its settings or weights, so the router doesn't know which `cache_salt` it needs \
-                   and obeys; retry the request. If this lasts, have the operator run `cairn doctor`, which names the engine and the route \
-                   that the router must reach";
-    ApiError::unavailable("no_engine", message).of_pool(pool)
+/// Adds the runs of those `workers` that need it to a salt. Their order doesn't matter.
+fn with_runs<'a>(salt: String, workers: impl IntoIterator<Item = &'a Worker>) -> String {
+    let per_run = workers.into_iter().filter(|worker| worker.caches.per_run.is_some());
+    let runs = per_run.map(|worker| xxh3_64_with_seed(&worker.engine.run.number().to_le_bytes(), worker.engine.tag));
+    match runs.reduce(u64::wrapping_add) {
+        Some(runs) => cairn_blocks::with_run(&salt, runs),
+        None => salt,
+    }
 }

@@ -21,7 +21,7 @@ const TOKENIZER_FAULTS: &str = "budget no_tokenizer template mismatch media unsu
 const TIERS: &str = "gpu cpu peer shared";
 /// The codes of all errors that the router returns itself. `tests/field/test_first_wave.py` compares them with the sources.
 const ERROR_CODES: &str = "\
-    aborted adapter_conflict adapter_invalid adapter_loading address_not_allowed body_cut body_timeout body_too_large client_timeout \
+    aborted adapter_invalid adapter_loading address_not_allowed body_cut body_timeout body_too_large client_timeout \
     compressed_body context_length_exceeded deadline draining engine_aborted engine_failed engines_busy engines_unreachable \
     foreign_origin gateway_mode head_too_large invalid_affinity invalid_api_key invalid_head invalid_json invalid_utf8 invalid_value \
     key_unchecked method_not_allowed model_in_use model_missing model_not_allowed model_not_found name_not_allowed no_configuration no_endpoint \

@@ -37,10 +37,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of engines that load an adapter at once.
 const ENGINES_AT_ONCE: usize = 32;
 
-/// The fields that both engine types have.
+/// The fields that routers read.
 #[derive(Deserialize)]
 struct AdapterRequest {
     lora_name: String,
+    /// Only vLLM has it.
+    #[serde(default)]
+    load_inplace: serde_json::Value,
 }
 
 /// Serves a request to load or unload an adapter.
@@ -91,6 +94,7 @@ async fn serve_operator(
             name: request.lora_name.clone(),
             request: String::from_utf8_lossy(body).into_owned(),
             at_ms: crate::runtime::now_ms(),
+            is_reload: pool.adapter(&request.lora_name).is_some(),
         });
         operator.load_sync.send_notes(findings::notes(operator));
         operator.cluster.rebuild();
@@ -99,6 +103,12 @@ async fn serve_operator(
     if unload {
         // Record the unload first, so that no router loads the adapter again.
         keep(b"");
+    } else if request.load_inplace == true {
+        // The engines change at different times, so the earlier blocks end now.
+        let mut known = operator.cluster.memory.adapters().into_iter();
+        let known = known.find(|known| known.pool == pool.name && known.name == request.lora_name);
+        keep(known.unwrap_or_default().request.as_bytes());
+        operator.cluster.rebuilt().await;
     }
     let engines = engines_of(pool);
     let sent = engines
@@ -106,7 +116,17 @@ async fn serve_operator(
         .map(|engine| send(&operator.upstream, engine, unload, body.bytes().clone()));
     let results = futures::future::join_all(sent).await;
     let failed = results.iter().filter(|result| result.is_err()).count();
-    let is_kept = !unload && failed < results.len() && keep(body.bytes());
+    for (engine, result) in engines.values().zip(&results) {
+        let mut missed = engine.missed_loads.lock();
+        if result.is_ok() {
+            missed.remove(&request.lora_name);
+        } else if !unload && failed < results.len() {
+            missed.insert(request.lora_name.clone());
+        }
+    }
+    // Each record gives the adapter a new salt. Until now, engines may have computed blocks with the earlier adapter.
+    let is_kept = failed < results.len() && keep(if unload { b"" } else { body.bytes() }) && !unload;
+    operator.cluster.rebuilt().await;
     let rows: Vec<_> = engines
         .keys()
         .zip(&results)
@@ -216,7 +236,11 @@ async fn correct(operator: &Operator, (engine, version, mut adapter): Difference
         let name = json!({"lora_name": adapter.name}).to_string();
         send(&operator.upstream, &engine, true, name.into()).await?;
     }
-    send(&operator.upstream, &engine, false, request.into()).await
+    send(&operator.upstream, &engine, false, request.into()).await?;
+    if engine.missed_loads.lock().remove(&adapter.name) {
+        operator.cluster.rebuild();
+    }
+    Ok(())
 }
 
 /// The pool in the query, the only pool, or the pool that has the adapter to unload.

@@ -77,6 +77,7 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
     RouterNotes {
         findings: find(operator).into_iter().take(FINDINGS_MAX).collect(),
         adapters: operator.cluster.memory.adapters(),
+        last_tenants: operator.cluster.memory.last_tenants.all(),
         least_used: crate::operator::demand::least_used(operator),
         groups: described_groups(&operator.cluster.fleet()),
         pools: crate::operator::pool_summaries::all(operator),

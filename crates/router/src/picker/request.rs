@@ -30,7 +30,7 @@ use crate::pipeline::admit::rejections::SHARE_EXCEEDED;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
-use crate::pipeline::send::Attempt;
+use crate::pipeline::send::{Attempt, Split};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
@@ -268,6 +268,13 @@ impl Picker {
             exchange,
             fleet: &chosen.fleet,
             is_repeated: false,
+            split: match chosen.choice.plan {
+                Plan::Whole { .. } => None,
+                Plan::Split { prefill, decode } => Some(Split {
+                    workers: [prefill, decode],
+                    has_one_body: true,
+                }),
+            },
         };
         let worker = attempt.worker(chosen.choice.answering_worker())?;
         let span = tracing::info_span!("forward", otel.kind = "client", worker = worker.name());

@@ -142,6 +142,7 @@ fn record(
         exchange,
         fleet: &chosen.fleet,
         is_repeated: false,
+        split: None,
     };
     if let Ok(worker) = attempt.worker(chosen.choice.answering_worker()) {
         // A span ends when it was last entered.

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use cairn_facts::SaltGuard;
 use cairn_index::WorkerOverlap;
 use cairn_routing::PolicyConfig;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
@@ -31,7 +32,7 @@ use http::{HeaderMap, Method, StatusCode, Uri, header};
 use crate::access::engine_keys::EngineKeys;
 use crate::access::tenants::Tenants;
 use crate::api::Endpoint;
-use crate::body::{ScannedBody, may_be_object};
+use crate::body::{EditPlan, ScannedBody, may_be_object};
 use crate::config::{Config, QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
@@ -184,9 +185,21 @@ pub(crate) struct Parsed {
 }
 
 impl Parsed {
-    /// What replaces the body's `cache_salt` for a tenant.
-    pub(crate) fn tenants_salt(&self) -> Option<String> {
-        self.tenant.as_ref().map(|_| self.salt.clone())
+    /// The edits that keep the request apart from those of other tenants and other weights. `salt` is what the workers need in place
+    /// of [`Self::salt`], `guard` what makes them keep it, and `response_id` the id that the router gives the stored response.
+    pub(crate) fn separating_edits(
+        &self,
+        (salt, guard): (Option<String>, Option<&SaltGuard>),
+        takes_ids: bool,
+        response_id: Option<String>,
+    ) -> EditPlan {
+        let may_read_ids = takes_ids || self.endpoint.api().stores_responses;
+        let own_names = self.own_names.as_ref();
+        let mut plan = own_names.map(|names| names.edits(may_read_ids)).unwrap_or_default();
+        plan.cache_salt = salt.or_else(|| self.tenant.as_ref().map(|_| self.salt.clone()));
+        plan.guard = guard.map(|guard| guard.member);
+        plan.extra.extend(response_id.map(|id| ("request_id", id)));
+        plan
     }
 }
 

@@ -1,7 +1,7 @@
 //! Says what to send to a chosen worker.
 
 use bytes::Bytes;
-use cairn_facts::{Dialect, dialect};
+use cairn_facts::{Dialect, SaltGuard, dialect};
 use cairn_index::{EngineType, WorkerId};
 use cairn_routing::Failure;
 use cairn_telemetry::{KeyValue, propagation};
@@ -15,8 +15,9 @@ use crate::fleet::edits::{Edit, EditAt};
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::pool::Worker;
 use crate::fleet::probe::Probe;
+use crate::fleet::salts::Partner;
 use crate::fleet::{Fleet, edit_tests};
-use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS, OVERRIDE_ID};
+use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS};
 use crate::output::reader::Expected;
 use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
 use crate::pipeline::queue::claim::CLASS;
@@ -33,6 +34,16 @@ pub(crate) struct Attempt<'a> {
     pub fleet: &'a Fleet,
     /// Whether an earlier attempt failed. The trace is then exported in any case.
     pub is_repeated: bool,
+    /// `None` unless the request is disaggregated.
+    pub split: Option<Split>,
+}
+
+/// The workers of a disaggregated request.
+#[derive(Clone, Copy)]
+pub(crate) struct Split {
+    pub workers: [WorkerId; 2],
+    /// Whether a gateway's sidecar sends one body to both.
+    pub has_one_body: bool,
 }
 
 impl Attempt<'_> {
@@ -41,34 +52,56 @@ impl Attempt<'_> {
         let removed = || ApiError::unavailable("no_engine", "the chosen engine was just removed; retry the request");
         let (pool, worker) = self.fleet.worker(id).ok_or_else(removed)?;
         // The worker may have joined during the decision.
-        let need = self.request.routing.salt_need;
-        if need.bars(pool, worker) {
-            return Err(need.rejection(pool, worker));
-        }
+        self.request.routing.salt_need.admit(pool, worker)?;
         Ok(worker)
+    }
+
+    fn partner_of(&self, worker: &Worker) -> Option<Partner<'_>> {
+        let split = self.split?;
+        let other = split.workers.into_iter().find(|other| *other != worker.id)?;
+        Some(Partner {
+            worker: self.fleet.worker(other)?.1,
+            has_same_body: split.has_one_body,
+        })
+    }
+
+    /// What the body for a worker needs to keep its salt.
+    fn guard_at(&self, worker: &Worker) -> Option<&'static SaltGuard> {
+        let partner = self.partner_of(worker).filter(|partner| partner.has_same_body);
+        let mut readers = [worker].into_iter().chain(partner.map(|partner| partner.worker));
+        readers.find_map(|reader| {
+            reader.caches.support.guard?;
+            self.request
+                .routing
+                .salt_need
+                .guard(self.fleet.worker(reader.id)?.0, reader)
+        })
     }
 
     /// The edits that the body needs for a worker.
     pub(crate) fn edits(&self, worker: &Worker) -> EditPlan {
         let parsed = &self.request.parsed;
-        let dialect = worker.dialect();
-        let mut extra = self.rank_at(worker);
-        if self.needs_response_id() && self.allows(worker, Edit::ResponseId) {
-            let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
-            extra.push(("request_id", stored_responses::new_id(&worker.engine, tenant)));
-        }
-        extra.extend(self.priority_at(worker).map(|priority| ("priority", priority)));
+        let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
+        let has_response_id = self.needs_response_id() && self.allows(worker, Edit::ResponseId);
+        let response_id = has_response_id.then(|| stored_responses::new_id(&worker.engine, tenant));
+        let need = self.request.routing.salt_need;
+        let salt = need.for_worker(worker, self.partner_of(worker), &parsed.salt);
+        let takes_ids = worker.dialect().accepts.request_ids;
+        let mut plan = parsed.separating_edits((salt, self.guard_at(worker)), takes_ids, response_id);
+        plan.cache_salt.take_if(|_| !self.sends_salt(worker));
+
+        plan.extra.splice(..0, self.rank_at(worker));
+        plan.extra
+            .extend(self.priority_at(worker).map(|priority| ("priority", priority)));
+        plan.replaced
+            .extend(self.asks_for_ids(worker).then(|| ("return_token_ids", "true".into())));
         EditPlan {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
-            removes_ids: (parsed.tenant.is_some() && dialect.accepts.request_ids) || self.needs_response_id(),
-            cache_salt: self.salt_at(worker),
+            removes_ids: plan.removes_ids || self.needs_response_id(),
             model: self.model_at(worker),
-            renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
             request_usage: self.needs_usage() && self.allows(worker, Edit::Usage),
-            replaced: Vec::from_iter(self.asks_for_ids(worker).then(|| ("return_token_ids", "true".into()))),
-            extra,
-            ..EditPlan::default()
+            ..plan
         }
     }
 
@@ -104,18 +137,14 @@ impl Attempt<'_> {
         need.is_accepted(self.request.parsed.endpoint, &worker.dialect().salt)
     }
 
-    /// The `cache_salt` for a worker; `None` if the body's stays.
-    fn salt_at(&self, worker: &Worker) -> Option<String> {
-        let Prepared { parsed, routing, .. } = self.request;
-        let own = routing.salt_need.for_worker(worker, &parsed.salt);
-        let salt = own.or_else(|| parsed.tenants_salt())?;
+    /// Whether a worker gets the router's `cache_salt`.
+    fn sends_salt(&self, worker: &Worker) -> bool {
         // A request fails rather than share a cache without the operator's consent, or load the blocks of other weights.
         let may_share = || {
-            let pool = &routing.at(worker.id).pool;
-            pool.settings.ignored_salt == IgnoredSalt::Accept && worker.salting.own.is_none()
+            let pool = &self.request.routing.at(worker.id).pool;
+            pool.settings.ignored_salt == IgnoredSalt::Accept && worker.caches.salt.is_none()
         };
-        let is_sent = self.takes_salt(worker) && (self.allows(worker, Edit::Salt) || !may_share());
-        is_sent.then_some(salt)
+        self.takes_salt(worker) && (self.allows(worker, Edit::Salt) || !may_share())
     }
 
     /// The class that engines get as the priority.
@@ -262,7 +291,7 @@ impl Attempt<'_> {
         }
         if self.request.parsed.tenant.is_some() {
             // The client's key identified the tenant, and isn't the engine's.
-            remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
+            remove.extend([header::AUTHORIZATION, API_KEY]);
             remove.extend(
                 FURTHER_KEYS
                     .iter()
@@ -278,7 +307,7 @@ impl Attempt<'_> {
             set.insert(CLASS, class.clone());
         }
         if let Some(names) = &self.request.parsed.own_names {
-            set.extend(names.headers.clone());
+            names.edit_headers(&mut remove, &mut set);
         }
         if self.request.parsed.tenant.is_some() || matches!(head.clearance, Clearance::Approved(_)) {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));

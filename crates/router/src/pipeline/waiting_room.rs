@@ -13,7 +13,7 @@ use http::StatusCode;
 
 use crate::api::Endpoint;
 use crate::error::ApiError;
-use crate::fleet::salts::unread_engine;
+use crate::fleet::salts::harm::unread_engine;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::pipeline::aborts::Aborts;

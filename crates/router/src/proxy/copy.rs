@@ -30,6 +30,7 @@ impl Proxy {
             exchange,
             fleet: &chosen.fleet,
             is_repeated: false,
+            split: None,
         };
         let Some(Plan::Whole { worker }) = reservation.plan() else {
             return;

@@ -21,7 +21,7 @@ use crate::error::ApiError;
 use crate::metrics::features::Feature;
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::choose::reservation::Reservation;
-use crate::pipeline::send::Attempt;
+use crate::pipeline::send::{Attempt, Split};
 use crate::proxy::forward::Outcome;
 use crate::upstream::Upstream;
 
@@ -38,6 +38,11 @@ pub(crate) async fn run(
     attempt: &Attempt<'_>,
     reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
+    let split = Some(Split {
+        workers: [prefill, decode],
+        has_one_body: false,
+    });
+    let attempt = &Attempt { split, ..*attempt };
     let pair = Pair {
         prefill: attempt.worker(prefill)?,
         decode: attempt.worker(decode)?,

@@ -42,6 +42,7 @@ impl Idle {
             let adapter = Loaded {
                 path: None,
                 since_ms: 0,
+                listed_ms: 0,
             };
             worker.engine.set_served(Served {
                 models: vec![format!("model-{:05}", number % 2 * number)],

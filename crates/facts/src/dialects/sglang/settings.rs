@@ -5,9 +5,10 @@ use serde_json::Value;
 
 use super::chat_settings::chat_settings;
 use super::server_info::ServerInfo;
+use super::{page_layout, rust_front};
 use crate::api::{Api, ReadError, count, lacks_route};
 use crate::cache::CacheFacts;
-use crate::connectors::Connectors;
+use crate::connectors::{Connectors, StoreKeys};
 use crate::events::{Events, Sockets};
 use crate::metrics::{EngineMetrics, MAX_RANKS};
 use crate::present::{Present, role_named};
@@ -61,7 +62,7 @@ fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
             Some(_) if together > 1 => stepping_of_listeners(info, together),
             Some(_) | None => Stepping::Together(together),
         },
-        is_sglang_rust: !info.deployment().is_null(),
+        is_sglang_rust: rust_front::is_used(info),
         slots: slots(info, attention_ranks),
         max_batched_tokens: info.count("chunked_prefill_size").unwrap_or(0),
         stages: info.count("pp_size").unwrap_or(0),
@@ -168,6 +169,10 @@ fn cache(info: &ServerInfo, metrics: &EngineMetrics) -> CacheFacts {
     // With decode context parallelism, a block in the events has several pages.
     let block_size = count(&info.get("kv_events")["block_size"]).or(page).unwrap_or(1);
     let page = page.map(|size| format!("page {size}"));
+    let has_files = matches!(
+        info.live("hicache_storage_backend").as_str(),
+        Some("file" | "fast_file")
+    );
     CacheFacts {
         block_size,
         blocks: info.get("max_total_num_tokens").as_u64().unwrap_or(0) / u64::from(block_size),
@@ -176,11 +181,9 @@ fn cache(info: &ServerInfo, metrics: &EngineMetrics) -> CacheFacts {
         prefix_caching: info.get("disable_radix_cache").as_bool().map(|disabled| !disabled),
         has_states: info.get("uses_mamba_radix_cache") == true || ranks().any(|rank| rank.holds_states),
         has_windows: has_windows || ranks().any(|rank| rank.holds_windows),
-        has_directory: Some(matches!(
-            info.live("hicache_storage_backend").as_str(),
-            Some("file" | "fast_file")
-        )),
+        has_directory: Some(has_files),
         connectors: connectors(info, metrics),
+        page_layout: page_layout::of(info, has_files, &extra_config(info)),
         ..CacheFacts::default()
     }
 }
@@ -199,33 +202,44 @@ fn connectors(info: &ServerInfo, metrics: &EngineMetrics) -> Connectors {
     let backend = info.live("hicache_storage_backend").as_str().or(linked);
 
     if let Some(backend) = backend.filter(|backend| !backend.is_empty()) {
-        let extra = match info.live("hicache_storage_backend_extra_config") {
-            Value::String(text) => serde_json::from_str(text).unwrap_or_default(),
-            other => other.clone(),
-        };
+        let extra = extra_config(info);
+        let has_files = matches!(backend, "file" | "fast_file");
         return Connectors {
             store: Some(format!(
                 "{backend} {} {}",
                 extra["extra_backend_tag"], extra["file_storage_path"]
             )),
-            is_of_host: matches!(backend, "file" | "fast_file"),
+            is_of_host: has_files,
+            keys: if has_files {
+                StoreKeys::HaveParallelism
+            } else {
+                StoreKeys::Bare
+            },
             // The names of stored pages may lack the salt.
             ignores_salt: is_before([0, 5, 20]),
-            announces_writes: false,
+            ..Connectors::default()
         };
     }
     if has_cache("lmcache", "enable_lmcache") && !is_before([1, 0, 1]) {
         return Connectors {
             store: Some("lmcache".to_owned()),
             is_of_host: true,
+            keys: StoreKeys::Complete,
             ignores_salt: metrics.connectors.ignores_salt,
-            announces_writes: false,
+            ..Connectors::default()
         };
     }
     // Earlier releases may run LMCache in their own process. FlexKV gets only the tokens.
     Connectors {
         ignores_salt: has_cache("lmcache", "enable_lmcache") || has_cache("flexkv", "enable_flexkv"),
         ..Connectors::default()
+    }
+}
+
+fn extra_config(info: &ServerInfo) -> Value {
+    match info.live("hicache_storage_backend_extra_config") {
+        Value::String(text) => serde_json::from_str(text).unwrap_or_default(),
+        other => other.clone(),
     }
 }
 

@@ -10,6 +10,9 @@ pub(super) const RULES: SaltRules = SaltRules {
     obeyed: &[],
     // `chat_harmony`, the handler for gpt-oss, drops the salt.
     obeyed_by_most_models: SaltedPaths::listed(&["/v1/chat/completions"]),
+    of_rust_front: None,
+    in_events_since: [0; 3],
+    reload_keeps_blocks: true,
     assumed_release: [1, 4, 0],
     at_other_paths: OtherSalt::Unused,
     rejected_at: &["/v1/completions", "/v1/embeddings"],

@@ -54,6 +54,14 @@ impl MetricNames for Vllm {
     }
 }
 
+/// The labels of `cache_config_info` that give some layers another data type.
+const LAYER_TYPES: [&str; 4] = [
+    "kv_cache_dtype_skip_layers",
+    "mamba_cache_dtype",
+    "mamba_ssm_cache_dtype",
+    "sliding_window_cache_dtype",
+];
+
 /// Load and cache use, each under its current and older names.
 const NEEDED: [&[&str]; 5] = [
     &["vllm:num_requests_running"],
@@ -83,6 +91,10 @@ const UPDATES: &[(&str, Update)] = &[
     ("vllm:gpu_prefix_cache_queries_total", OfProcess(read_queries)),
     ("vllm:prefix_cache_hits_total", OfProcess(read_hits)),
     ("vllm:gpu_prefix_cache_hits_total", OfProcess(read_hits)),
+    (
+        "vllm:external_prefix_cache_queries_total",
+        OfProcess(|rank, s| rank.external_queries = Some(to_u64(s.value))),
+    ),
     (
         "vllm:external_prefix_cache_hits_total",
         OfProcess(|rank, s| rank.external_hits = to_u64(s.value)),
@@ -161,6 +173,12 @@ fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
         .label("cache_dtype")
         .map(|dtype| dtype.trim_end_matches("_ds_mla"))]);
     rank.kv_layout = Some(layout).filter(|layout| !layout.is_empty());
+    let chosen = |label| Some(Revision::chosen([sample.label(label)])).filter(|value| !matches!(&**value, "" | "[]"));
+    rank.page_order = chosen("kv_cache_layout");
+    let layer_types = LAYER_TYPES
+        .into_iter()
+        .filter_map(|label| Some(format!("{label}={} ", chosen(label)?)));
+    rank.layer_types = layer_types.collect();
     rank.blocks = number("num_gpu_blocks");
     rank.prefix_caching = sample
         .label("enable_prefix_caching")

@@ -37,6 +37,7 @@ pub(in crate::dialects) async fn read_settings<A: Api>(
         max_batched_tokens: configuration.max_batched_tokens,
         stages: configuration.stages,
         cache: cache(metrics, &configuration),
+        run: metrics.run(),
         events,
         configuration,
         ..Settings::default()
@@ -44,14 +45,13 @@ pub(in crate::dialects) async fn read_settings<A: Api>(
 }
 
 fn cache(metrics: &EngineMetrics, configuration: &Configuration) -> CacheFacts {
-    let mut reuse = CacheFacts::of_reuse(metrics);
-    reuse.connectors.add_by_config(&configuration.kv_transfer);
+    let mut reuse = CacheFacts::of_reuse(metrics, &configuration.kv_transfer);
+    reuse.page_layout += &configuration.page_layout;
     let ranks = || metrics.ranks.values();
     CacheFacts {
         block_size: ranks().find_map(|rank| rank.block_size).unwrap_or(0),
         blocks: ranks().find_map(|rank| rank.blocks).unwrap_or(0),
         counts_blocks: ranks().any(|rank| rank.blocks.is_some() && rank.capacity_tokens.unwrap_or(0) == 0),
-        layout: ranks().find_map(|rank| rank.kv_layout.clone()).unwrap_or_default(),
         cpu_readers: ranks().map(|rank| rank.cpu_readers).max().unwrap_or_default(),
         hash_algorithm: ranks().find_map(|rank| rank.hash_algorithm.clone()),
         ..reuse
@@ -96,6 +96,7 @@ fn configuration(config: &Value) -> Configuration {
     let (parallel, scheduler) = (&config["parallel_config"], &config["scheduler_config"]);
     let ranks = count(&parallel["data_parallel_size"]);
     let host = parallel["data_parallel_master_ip"].as_str();
+    let kv_transfer = config["kv_transfer_config"].to_string();
     Configuration {
         ranks,
         stepping: match (ranks, parallel["is_moe_model"].as_bool()) {
@@ -110,8 +111,26 @@ fn configuration(config: &Value) -> Configuration {
         slots: count(&scheduler["max_num_seqs"]).unwrap_or(0),
         max_batched_tokens: count(&scheduler["max_num_batched_tokens"]).unwrap_or(0),
         stages: count(&parallel["pipeline_parallel_size"]).unwrap_or(0),
-        kv_transfer: config["kv_transfer_config"].to_string(),
+        page_layout: page_layout(config, &kv_transfer),
+        kv_transfer,
     }
+}
+
+/// What decides the bytes of a stored block. With `store_tp_size`, engines of unequal tensor parallelism are meant to share blocks.
+fn page_layout(config: &Value, kv_transfer: &str) -> String {
+    let is_resharded = ["store_tp_size", "enable_store_tp_lcm"]
+        .iter()
+        .any(|option| kv_transfer.contains(option));
+    let mut fields = vec![
+        ("model_config", "dtype"),
+        ("model_config", "quantization"),
+        ("parallel_config", "pipeline_parallel_size"),
+        ("parallel_config", "decode_context_parallel_size"),
+    ];
+    fields.extend((!is_resharded).then_some(("parallel_config", "tensor_parallel_size")));
+    let values = fields.into_iter().map(|(part, field)| (field, &config[part][field]));
+    let chosen = values.filter(|(_, value)| !value.is_null() && **value != 1);
+    chosen.map(|(field, value)| format!(" {field}={value}")).collect()
 }
 
 fn is_local(host: &str) -> bool {

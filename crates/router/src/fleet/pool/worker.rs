@@ -6,7 +6,7 @@ use cairn_facts::{Dialect, Priorities, dialect};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
-use super::salting::{Doubt, Salting};
+use super::caches::{Caches, Doubt};
 use crate::api::{Endpoint, Rank};
 use crate::fleet::engines::{Engine, Health};
 use crate::fleet::revision::Revision;
@@ -28,10 +28,8 @@ pub(crate) struct Worker {
     pub lockstep: Lockstep,
     /// The ranks in lockstep with this worker, which may be only the worker itself. Most callers need [`Worker::group`].
     pub group: Option<Arc<Group>>,
-    /// What salts do on the worker. `Pool::complete` sets it.
-    pub salting: Salting,
-    /// The id of a store that the worker loads blocks from, and that the index doesn't list. `Pool::complete` sets it.
-    pub unindexed_store: Option<u64>,
+    /// `Pool::complete` sets it.
+    pub caches: Caches,
     /// Whether the worker or its group is being drained, and so takes no new requests.
     pub draining: bool,
     /// Whether the index knows the worker's blocks exactly.
@@ -60,7 +58,7 @@ pub(crate) struct Group {
 impl Worker {
     /// What a healthy engine has to report before its salt can be trusted.
     pub(crate) fn missing_facts(&self) -> Option<String> {
-        if self.salting.doubt != Some(Doubt::Unread) || self.engine.health() != Health::Healthy {
+        if self.caches.doubt != Some(Doubt::Unread) || self.engine.health() != Health::Healthy {
             return None;
         }
         self.engine.missing_facts()
@@ -121,6 +119,11 @@ impl Worker {
         self.revision.as_ref().map(|revision| revision.id)
     }
 
+    /// The same.
+    pub(crate) fn revision_parts(&self) -> Option<&cairn_index::Revision> {
+        self.revision.as_ref().map(|revision| &*revision.parts)
+    }
+
     /// Whether KV blocks may move between the two.
     pub(crate) fn can_exchange_kv(&self, other: &Self) -> bool {
         self.shares_revision(other) && self.shares_domain(other)
@@ -179,7 +182,8 @@ impl Worker {
     pub(crate) fn peer_address(&self) -> Option<(&str, u16)> {
         let description = &self.spec.description;
         let tier = &description.peer_tier;
-        if !self.may_have_peers() || tier.exists == Some(false) {
+        // No peer has the salt of this engine's run.
+        if !self.may_have_peers() || tier.exists == Some(false) || self.caches.per_run.is_some() {
             return None;
         }
         let (address, rank) = match &tier.address {

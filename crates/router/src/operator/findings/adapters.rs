@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_checks::Check;
 use cairn_checks::thresholds::ADAPTER_UPDATE_MS;
 
-use super::list::{ERROR, Findings};
+use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
@@ -23,14 +23,15 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     for (name, (paths, changed_ms)) in versions {
         if paths.len() > 1 && changed_ms + ADAPTER_UPDATE_MS < crate::runtime::now_ms() {
             let problem = format!(
-                "its engines have the adapter {name} from different paths: {}",
-                Vec::from_iter(paths).join(", ")
+                "its engines have the adapter {name} from different paths: {}. Only those with {} get its requests",
+                Vec::from_iter(paths).join(", "),
+                pool.adapter_versions.get(name).map_or("one", |used| &used.path)
             );
             findings.add(
-                ERROR,
+                WARNING,
                 Check::AdapterVersions,
                 problem,
-                "unload the adapter through a router, and load the right version there; routers then keep it on all engines",
+                "unless a rolling update is running, unload the adapter through a router, and load the right version there",
             );
         }
     }

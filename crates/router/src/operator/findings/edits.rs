@@ -8,7 +8,7 @@ use crate::fleet::edits::{Edit, EditAt};
 use crate::fleet::pool::{Pool, Worker};
 
 pub(super) fn check(pool: &Pool, worker: &Worker, findings: &mut Findings) {
-    let may_share = pool.settings.ignored_salt == IgnoredSalt::Accept && worker.salting.own.is_none();
+    let may_share = pool.settings.ignored_salt == IgnoredSalt::Accept && worker.caches.salt.is_none();
     for (EditAt { edit, endpoint }, message) in worker.engine.edits.refusals() {
         let (severity, effect, change) = match edit {
             Edit::Rank(rank) if rank != worker.spec.rank => continue,

@@ -88,12 +88,8 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
                       and `revision_only = true` in the agents' configuration";
         findings.add(WARNING, Check::NoEqualPair, problem, change);
     }
-    let texts = || {
-        pool.workers
-            .iter()
-            .map(|worker| worker.revision.as_ref().map(|revision| &*revision.text))
-    };
-    if texts().any(|text| text.is_none()) {
+    let revisions = || pool.workers.iter().map(Worker::revision_parts);
+    if revisions().any(|revision| revision.is_none()) {
         let problem = "the revision of some engines is unknown, so KV may move between unequal engines";
         findings.add(
             NOTE,
@@ -101,7 +97,9 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
             problem,
             "run an agent of this release for each engine",
         );
-    } else if !texts().flatten().all(Revision::identifies_weights) {
+    } else if pool.workers.iter().any(|worker| worker.caches.per_run.is_some()) {
+        // The finding `weights_unnamed` has the same remedy.
+    } else if !revisions().flatten().all(Revision::identifies_weights) {
         let problem = "its engines exchange KV, and new weights under the same model name would go unnoticed";
         let change = "name the weights: `revision` in the agent's [[engine]], or the label cairn/revision of the Pods";
         findings.add(NOTE, Check::RevisionUnknown, problem, change);

@@ -6,8 +6,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::percent_decode_str;
 
 use super::stored_responses;
-use crate::body::{NameScope, RenameError, Renames, ScannedBody};
+use crate::body::{EditPlan, NameScope, RenameError, Renames, ScannedBody};
 use crate::error::ApiError;
+use crate::headers::OVERRIDE_ID;
 
 /// The headers that stand for `session_id` at vLLM, and for `routing_key` at SGLang. Both engines ignore an empty one.
 static NAMES: [HeaderName; 2] = [
@@ -18,9 +19,11 @@ static NAMES: [HeaderName; 2] = [
 /// The edits that make a request's names the tenant's own.
 pub(crate) struct OwnNames {
     /// The headers to set.
-    pub headers: HeaderMap,
+    headers: HeaderMap,
     /// `None` if the body has no names.
-    pub renames: Option<Arc<Renames>>,
+    renames: Option<Arc<Renames>>,
+    /// Whether the request names a stored response without an owner, which any tenant of its server may have made.
+    pub has_unowned_response: bool,
 }
 
 impl OwnNames {
@@ -33,7 +36,7 @@ impl OwnNames {
     ) -> Result<Self, ApiError> {
         // Engines decode the path.
         let path = percent_decode_str(path).decode_utf8_lossy();
-        stored_responses::check_owner(tenant, &path, body)?;
+        let has_unowned_response = stored_responses::check_owner(tenant, &path, body)?;
         let scope = NameScope::new(salt, tenant);
         let valid = |value: &[u8]| HeaderValue::from_bytes(value).expect("hex digits keep a header value valid");
         let mut headers = HeaderMap::new();
@@ -43,7 +46,27 @@ impl OwnNames {
             }
         }
         let renames = Renames::find(body, &scope).map_err(rejection)?.map(Arc::new);
-        Ok(Self { headers, renames })
+        Ok(Self {
+            headers,
+            renames,
+            has_unowned_response,
+        })
+    }
+
+    /// The edits that the body of every tenant's request needs, wherever it goes. `may_read_ids`: its recipient may find another
+    /// request by an id in the body.
+    pub(crate) fn edits(&self, may_read_ids: bool) -> EditPlan {
+        EditPlan {
+            renames: self.renames.clone(),
+            removes_ids: may_read_ids,
+            ..EditPlan::default()
+        }
+    }
+
+    /// The same for its headers.
+    pub(crate) fn edit_headers(&self, remove: &mut Vec<HeaderName>, set: &mut HeaderMap) {
+        remove.push(OVERRIDE_ID);
+        set.extend(self.headers.clone());
     }
 }
 

@@ -210,7 +210,7 @@ impl Preparer {
         let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
         let adapter = parsed.adapter(&target);
         let salt = &*reading.salt_need.in_keys(pool, &parsed.salt);
-        if !pool.chunk_rules.is_empty() && adapter.is_none() && !is_doubtful {
+        if !pool.chunk_rules.is_empty() && !pool.has_run_salts && adapter.is_none() && !is_doubtful {
             self.cluster.store_check().offer(&pool.name, salt, &tokens.prompts);
         }
         let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), salt, tokens);

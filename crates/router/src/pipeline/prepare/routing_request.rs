@@ -204,9 +204,8 @@ impl RoutingRequest {
         keys.extend(tokens.content.iter().map(content_key));
         let mut chunks = Vec::new();
         let mut files = Vec::new();
-        let has_stores = !pool.chunk_rules.is_empty() || !pool.directories.rules.is_empty();
         // LMCache stores the blocks of adapters under the base model's names. The names of their files depend on the adapter's path.
-        if has_stores && adapter.is_empty() {
+        if pool.has_named_chunks() && adapter.is_empty() {
             let of_prompt = |prompt: &Vec<u32>| {
                 let of_store = |rule: &ChunkRule| chunk_keys(fleet.seed, &pool.name, Some(salt), &rule.hashes(prompt));
                 let mut keys: Vec<_> = pool.chunk_rules.iter().map(of_store).collect();
@@ -339,6 +338,7 @@ impl RoutingRequest {
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
                 && (own.salt, own.salted_paths) == (pool.salt, pool.salted_paths)
                 && own.trusted_paths == pool.trusted_paths
+                && (own.has_run_salts, own.hides_salts) == (pool.has_run_salts, pool.hides_salts)
                 && own.adapter_versions.get(&request.adapter) == pool.adapter_versions.get(&request.adapter)
                 && own.salt_hashing == pool.salt_hashing
                 && own.directories.rules == pool.directories.rules

@@ -1,9 +1,10 @@
 //! Decides whether a request must be kept apart from other clients.
 
-use super::{Parsed, Preparer, RequestHead};
+use super::{Parsed, Preparer, RequestHead, stored_responses};
 use crate::body::ScannedBody;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::last_tenants::TenantUse;
 use crate::fleet::names::Meaning;
 use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
@@ -20,9 +21,16 @@ impl Preparer {
         parsed: &Parsed,
     ) -> Result<SaltNeed, ApiError> {
         let adapter = parsed.adapter(target);
-        let need = SaltNeed::at(parsed.endpoint, &head.method, head.uri.path()).with_adapter(target.pool, adapter);
+        let mut need = SaltNeed::at(parsed.endpoint, &head.method, head.uri.path()).with_adapter(target, adapter);
+        let mut doubted = target.pools().flat_map(move |pool| need.doubted(pool));
+        if let Some(guard) = doubted.find_map(|worker| worker.caches.support.guard) {
+            need.sheds_salt = body.members().iter().any(|member| {
+                guard.known_causes.contains(&&*member.key) && body.strict()[member.value.clone()] != *b"false"
+            });
+        }
         let Some(tenant) = &parsed.tenant else {
-            return Ok(need.private(!parsed.salt.is_empty()));
+            need.is_private = !parsed.salt.is_empty();
+            return Ok(need);
         };
         let grants = |models: &[String]| {
             target.pools().any(|pool| {
@@ -45,14 +53,34 @@ impl Preparer {
             return Err(ApiError::invalid("name_not_allowed", message).at(member));
         }
 
+        // A server with several models keeps the responses of all in one place.
+        let uses_server = |models: &[String]| grants(models) || target.pools().any(|pool| pool.has_several_models);
+        let is_unowned = parsed
+            .own_names
+            .as_ref()
+            .is_some_and(|names| names.has_unowned_response);
+        if is_unowned && self.tenants.has_rival(tenant, uses_server) {
+            return Err(stored_responses::not_found());
+        }
+
         // Where all engines obey the salt, the search among the tenants would change nothing.
         let is_met = target
             .pools()
             .all(|pool| !pool.workers.is_empty() && need.is_met_by(pool));
-        if is_met && self.tenants.are_several() {
-            return Ok(need.private(true));
+        need.is_private =
+            (is_met && self.tenants.are_several()) || has_salt(body) || self.tenants.has_rival(tenant, grants);
+        if !is_met {
+            let pool = target.pool;
+            let model = target.name.filter(|_| pool.has_several_models);
+            let model = model.or(pool.models.first().map(String::as_str)).unwrap_or_default();
+            need.tenant = Some(TenantUse::new(
+                &tenant.name,
+                &parsed.salt,
+                model,
+                adapter.unwrap_or_default(),
+            ));
         }
-        Ok(need.private(has_salt(body) || self.tenants.has_rival(tenant, grants)))
+        Ok(need)
     }
 }
 

@@ -18,6 +18,8 @@ const PASSED_PREFIX: &str = "resp_c0";
 const TAG_DIGITS: usize = 16;
 /// Length of an id without an owner: the prefix, the tag, and 128 random bits.
 const UNOWNED_LENGTH: usize = PREFIX.len() + TAG_DIGITS + 32;
+/// With these further digits, an id stays within the 64 characters that clients allow.
+const OWNER_DIGITS: usize = 8;
 
 /// A stored response that a request names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,36 +51,44 @@ pub(crate) fn is_plain(id: &str) -> bool {
     id.split('_').all(is_word)
 }
 
-/// Fails if a request names a response that no router has made for this tenant. `path` is decoded. Any path counts,
-/// because engines also read stored responses to render a prompt.
-pub(crate) fn check_owner(tenant: &str, path: &str, body: &ScannedBody) -> Result<(), ApiError> {
-    let is_own = |id: &str| {
-        let parts = id.split_at_checked(UNOWNED_LENGTH);
-        parts.is_some_and(|(start, owner)| owner == owner_digits(tenant, start))
-    };
+/// Fails if a request names a response that a router has made for another tenant. Returns whether it names one without an owner,
+/// as a server makes that chooses its own ids. `path` is decoded. Any path counts, because engines also read stored responses to
+/// render a prompt.
+pub(crate) fn check_owner(tenant: &str, path: &str, body: &ScannedBody) -> Result<bool, ApiError> {
     // Other routers serve the path under a prefix too.
     let below = path.split_once("/responses/").map(|(_, rest)| rest);
     let in_path = below.and_then(|rest| rest.split('/').find(|id| id.starts_with("resp")));
     let previous = body.value("previous_response_id");
     let in_body = previous.as_str().filter(|id| !id.is_empty());
 
-    if !in_path.into_iter().chain(in_body).all(is_own) {
-        return Err(ApiError::new(
-            StatusCode::NOT_FOUND,
-            "invalid_request_error",
-            "response_not_found",
-            "this tenant has no stored response with that id; send the key of the tenant that created the response. If its server \
-             chose the id by itself, no tenant owns it: send the whole conversation instead",
-        ));
+    let mut has_unowned = false;
+    for id in in_path.into_iter().chain(in_body) {
+        let is_of_a_router = id.starts_with(PREFIX) || id.starts_with(PASSED_PREFIX);
+        match id.split_at_checked(UNOWNED_LENGTH) {
+            Some((start, owner)) if owner == owner_digits(tenant, start) => {}
+            Some((_, owner)) if is_of_a_router && owner.len() == OWNER_DIGITS => return Err(not_found()),
+            Some(_) | None => has_unowned = true,
+        }
     }
-    Ok(())
+    Ok(has_unowned)
+}
+
+/// The error for a response that is, or may be, another tenant's.
+pub(crate) fn not_found() -> ApiError {
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        "invalid_request_error",
+        "response_not_found",
+        "this tenant has no stored response with that id; send the key of the tenant that created the response. If its server \
+         chose the id by itself, and other tenants may use that server, send the whole conversation instead",
+    )
 }
 
 /// The end of an id that names its tenant. The digits need no secret, because the engine doesn't know an id with other
-/// digits. So ids stay valid when the tenant's keys change. Eight digits keep an id within the 64 characters that clients allow.
+/// digits. So ids stay valid when the tenant's keys change.
 fn owner_digits(tenant: &str, start: &str) -> String {
     let hash = xxh3_64_with_seed(start.as_bytes(), xxh3_64(tenant.as_bytes()));
-    format!("{:08x}", hash >> 32)
+    format!("{:0OWNER_DIGITS$x}", hash >> 32)
 }
 
 /// The stored response in a request's path, or the response that the request continues.

@@ -13,9 +13,9 @@ use super::stored_responses::StoredResponse;
 use super::{Parsed, Prepared};
 use crate::config::TenantConfig;
 use crate::error::ApiError;
+use crate::fleet::Fleet;
 use crate::fleet::pool::{Doubt, Worker};
 use crate::fleet::target::Target;
-use crate::fleet::{Fleet, adapter_versions};
 use crate::pipeline::trials::participant::Participant;
 
 /// A waiting request's constraints on the choice of workers.
@@ -114,9 +114,6 @@ impl Parsed {
         restrict(request, target, self.stored, gateway);
         leave_spare_engines(request, target, self.trial.as_ref());
         gateway.map_or(Ok(()), |gateway| gateway.check(target))?;
-        if let Some(adapter) = self.adapter(target) {
-            adapter_versions::check(target.pools().map(AsRef::as_ref), adapter, true)?;
-        }
         self.check_salt(request, target)
     }
 
@@ -129,7 +126,7 @@ impl Parsed {
                 .flat_map(|pool| need.barred(pool).map(move |worker| (pool, worker)))
         };
         // An engine that hasn't answered yet may serve the request later. If it is healthy, no other error would name the cause.
-        let is_unread = |worker: &Worker| worker.salting.doubt == Some(Doubt::Unread);
+        let is_unread = |worker: &Worker| worker.caches.doubt == Some(Doubt::Unread);
         let lasting = barred().find(|(_, worker)| !is_unread(worker));
         let Some((pool, first)) = lasting.or_else(|| barred().find(|(_, worker)| worker.missing_facts().is_some()))
         else {

@@ -55,7 +55,7 @@ impl CacheFeedback {
             is_exact: matches!(worker.sync_state, SyncState::Exact)
                 && request.key_source == KeySource::Exact
                 && !request.files.is_empty(),
-            has_unindexed_store: worker.unindexed_store.is_some(),
+            has_unindexed_store: worker.caches.unindexed_store.is_some(),
             own_tokens: choice.predicted.gpu + choice.predicted.cpu,
             file_tokens,
             reuse: lost_events.then(|| v1::Reused {

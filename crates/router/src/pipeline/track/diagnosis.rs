@@ -88,7 +88,7 @@ impl Diagnoser {
             detector: Arc::clone(&self.0),
             comparison,
             hits,
-            has_unindexed_store: worker.is_some_and(|(_, worker)| worker.unindexed_store.is_some()),
+            has_unindexed_store: worker.is_some_and(|(_, worker)| worker.caches.unindexed_store.is_some()),
             shown: Arc::clone(&routing.computed),
         })
     }

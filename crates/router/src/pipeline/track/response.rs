@@ -110,7 +110,7 @@ impl TrackedResponse {
         // Another rank's number of cached tokens says nothing about this rank's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
         let reader = chosen.fleet.worker(chosen.choice.prefill_worker());
-        let has_unindexed_store = reader.is_some_and(|(_, worker)| worker.unindexed_store.is_some());
+        let has_unindexed_store = reader.is_some_and(|(_, worker)| worker.caches.unindexed_store.is_some());
         // An engine repeats the id that it got, which isn't the client's.
         head.headers.insert(REQUEST_ID, exchange.request_id.clone());
         if exchange.debug {

@@ -298,6 +298,7 @@ async fn send(
         exchange,
         fleet: &chosen.fleet,
         is_repeated: true,
+        split: None,
     };
     let worker = attempt.worker(chosen.choice.answering_worker())?;
     let mut edits = attempt.edits(worker);

@@ -5,18 +5,20 @@
 //! - In a trial or a recording, a stream also requests the usage, which the client doesn't get. Engines join tokens
 //!   into one event, so counting events would make the other router's TPOT look worse than Cairn's.
 
+use cairn_facts::SaltGuard;
 use http::{HeaderMap, header};
 
 use crate::api::StreamFormat;
 use crate::api::routes::names_an_engines_api;
 use crate::body::{EditPlan, ScannedBody, edit};
+use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
-use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
+use crate::headers::{API_KEY, FURTHER_KEYS};
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan, stored_responses};
@@ -52,8 +54,9 @@ pub(super) struct Known<'a> {
 #[derive(Default)]
 pub(super) struct PassedSalt {
     pub need: SaltNeed,
-    /// What replaces the request's salt if the engines have a store.
-    pub of_revision: Option<String>,
+    /// What replaces the request's salt if the engines have a store, or a router has loaded its adapter.
+    pub of_workers: Option<String>,
+    pub guard: Option<&'static SaltGuard>,
 }
 
 /// The request, and whether the usage event must be removed from the response. The trace context is a child of `span`.
@@ -78,15 +81,22 @@ pub(super) fn build(
         let context = cairn_telemetry::propagation::outgoing(span, exchange.trace);
         cairn_telemetry::propagation::inject(&mut request.set, context);
     }
-    let Some((Known { body, parsed, pool }, PassedSalt { need, of_revision })) = known else {
+    let Some((
+        Known { body, parsed, pool },
+        PassedSalt {
+            need,
+            of_workers,
+            guard,
+        },
+    )) = known
+    else {
         own_unknown_names(preparer, head, &mut request)?;
         return Ok((request, false));
     };
     let engines = || pool.workers.iter().map(|worker| &worker.engine);
     let is_tenant = parsed.tenant.is_some();
-    request.remove.extend(is_tenant.then_some(OVERRIDE_ID));
     if let Some(names) = &parsed.own_names {
-        request.set.extend(names.headers.clone());
+        names.edit_headers(&mut request.remove, &mut request.set);
     }
     if is_tenant && !preparer.config.other_router_checks_keys(is_tenant) {
         request.remove.extend([header::AUTHORIZATION, API_KEY]);
@@ -99,30 +109,25 @@ pub(super) fn build(
         && parsed.endpoint.api().stream == StreamFormat::Chunks
         && engines().all(|engine| engine.edits.allows(Edit::Usage.at(parsed.endpoint)));
     let members = body.members();
-    let salt = of_revision.or_else(|| parsed.tenants_salt());
-    if members.is_empty() || !(needs_usage || salt.is_some()) {
+    if members.is_empty() || !(needs_usage || is_tenant || of_workers.is_some() || guard.is_some()) {
         return Ok((request, false));
     }
     let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
-    let has_salt = need.is_sent_to_any(parsed.endpoint, pool);
     let takes_response_id = || engines().all(|engine| engine.edits.allows(Edit::ResponseId.at(parsed.endpoint)));
     let stores_responses = parsed.endpoint.api().stores_responses;
     let owner = parsed
         .tenant
         .as_ref()
         .filter(|_| stores_responses && takes_response_id());
-    let response_id = owner.map(|tenant| ("request_id", stored_responses::new_passed_id(&tenant.name)));
-    let plan = EditPlan {
-        extra: Vec::from_iter(response_id),
+    let response_id = owner.map(|tenant| stored_responses::new_passed_id(&tenant.name));
+    let mut plan = EditPlan {
         keeps_reserved: !is_tenant,
-        cache_salt: salt.filter(|_| has_salt),
-        removes_ids: is_tenant && (takes_ids || stores_responses),
         removes_priority: is_tenant && parsed.priority.is_some(),
         request_usage: needs_usage,
-        renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
         has_default_usage: engines().any(|engine| engine.has_default_usage()),
-        ..EditPlan::default()
+        ..parsed.separating_edits((of_workers, guard), takes_ids, response_id)
     };
+    plan.cache_salt.take_if(|_| !need.is_sent_to_any(parsed.endpoint, pool));
     let edited = edit(body.bytes(), &members, &plan)?;
     request.body = edited.body;
     Ok((request, edited.strip_usage))
@@ -145,14 +150,17 @@ fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut Engi
         return Ok(());
     }
     let names = OwnNames::of((&tenant.name, &salt), (head.uri.path(), &head.headers), &body)?;
-    request.remove.push(OVERRIDE_ID);
-    request.set.extend(names.headers);
-    let plan = EditPlan {
-        renames: names.renames,
-        removes_ids: true,
-        ..EditPlan::default()
-    };
-    request.body = edit(body.bytes(), &body.members(), &plan)?.body;
+    check_unowned(preparer, &tenant, &names)?;
+    names.edit_headers(&mut request.remove, &mut request.set);
+    request.body = edit(body.bytes(), &body.members(), &names.edits(true))?.body;
+    Ok(())
+}
+
+/// Behind the other router, any other tenant may have made a response without an owner.
+pub(super) fn check_unowned(preparer: &Preparer, tenant: &TenantConfig, names: &OwnNames) -> Result<(), ApiError> {
+    if names.has_unowned_response && preparer.tenants.has_rival(tenant, |_| true) {
+        return Err(stored_responses::not_found());
+    }
     Ok(())
 }
 

@@ -1,13 +1,13 @@
 //! Keeps a request from the other router if any engine that it may choose could answer wrongly, or share the cached prompt.
 
-use super::request::{Known, PassedSalt, may_reach_an_engine};
+use super::request::{Known, PassedSalt, check_unowned, may_reach_an_engine};
 use crate::api::Endpoint;
 use crate::body::{ScannedBody, form};
 use crate::config::{IgnoredSalt, PoolConfig};
 use crate::error::ApiError;
+use crate::fleet::Fleet;
 use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
-use crate::fleet::{Fleet, adapter_versions};
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::salt_need::has_salt;
 use crate::pipeline::prepare::{Preparer, RequestHead, scan};
@@ -20,18 +20,25 @@ pub(super) fn check(
     known: Known<'_>,
 ) -> Result<PassedSalt, ApiError> {
     let Known { body, parsed, pool } = known;
+    if let Some((tenant, names)) = parsed.tenant.as_ref().zip(parsed.own_names.as_ref()) {
+        check_unowned(preparer, tenant, names)?;
+    }
     // A pool without engines has no target.
     let target = parsed.target(fleet).ok();
     let Some(target) = target.or_else(|| fleet.pool(&pool.name).map(Target::base)) else {
         return Ok(PassedSalt::default());
     };
-    if let Some(adapter) = parsed.adapter(&target) {
-        adapter_versions::check(target.pools().map(AsRef::as_ref), adapter, false)?;
-    }
     let need = preparer.salt_need(fleet, &target, head, body, parsed)?;
-    target.pools().try_for_each(|pool| need.check_all(pool))?;
-    let of_revision = need.for_any(&target, &parsed.salt);
-    Ok(PassedSalt { need, of_revision })
+    target.pools().try_for_each(|pool| need.admit_all(pool))?;
+    let guard = target.pools().find_map(|pool| {
+        let mut doubted = need.doubted(pool).iter();
+        doubted.find_map(|worker| need.guard(pool, worker))
+    });
+    Ok(PassedSalt {
+        need,
+        of_workers: need.for_any(&target, &parsed.salt),
+        guard,
+    })
 }
 
 /// A request gets no salt if only the other router can read its model, its path or its body. It may reach any server.

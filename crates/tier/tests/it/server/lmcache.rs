@@ -109,41 +109,42 @@ fn lookup_copies_the_whole_pair_from_a_sibling() {
 #[test]
 fn late_load_is_a_miss_unless_the_client_is_native() {
     let server = Server::start("memory_mib = 16\nlease_ms = 10");
-    let keys = ["model@01000100@0@7f3a".to_owned(), key(2, "")];
+    let keys = ["model@01000100@0@7f3a", "model@01000100@0@7f3b"];
     let mut clients = [(); 2].map(|()| server.client());
     assert_eq!(clients[1].words("CLIENT SETINFO LIB-NAME glide"), ok());
-    for (client, key) in clients.iter_mut().zip(&keys) {
+    for (client, key) in clients.iter_mut().zip(keys) {
         set(client, key);
         assert!(exists(client, key));
     }
     eventually_blocking("the last lease expires", || server.metric("cairn_tier_leases") < 1.5);
     fill(&server, 0);
     let [adapter, ordinary] = &mut clients;
-    assert!(loads(adapter, &keys[0]));
-    assert_eq!(get(ordinary, &keys[1]), Reply::Nil);
+    assert!(loads(adapter, keys[0]));
+    assert_eq!(get(ordinary, keys[1]), Reply::Nil);
     let mut reports = |count| {
         let line = format!("lmcache_resp_adapter_clients:{count}\r\n");
         ordinary.words("INFO").text().contains(&line)
     };
     assert!(reports(1));
     // The native client takes this failure for a miss.
-    assert_eq!(get(adapter, &keys[1]), Reply::Closed);
+    assert_eq!(get(adapter, keys[1]), Reply::Closed);
     eventually_blocking("the closed connection isn't counted", || reports(0));
 }
 
 #[test]
-fn engine_with_resp_url_stores_and_finds_nothing() {
+fn engine_with_resp_or_valkey_url_stores_and_finds_nothing() {
     let server = Server::start("memory_mib = 16");
-    let (mut native, mut ordinary) = (server.client(), server.client());
-    assert_eq!(ordinary.words("CLIENT SETINFO LIB-NAME glide"), ok());
-    set(&mut ordinary, &key(1, ""));
-    set(&mut native, &key(2, ""));
+    let [mut resp, mut valkey] = [(); 2].map(|()| server.client());
+    assert_eq!(valkey.words("CLIENT SETINFO LIB-NAME glide"), ok());
+    for client in [&mut resp, &mut valkey] {
+        set(client, &key(1, ""));
+        assert!(!exists(client, &key(1, "")));
+        assert_eq!(get(client, &key(1, "")), Reply::Nil);
+    }
 
-    assert!(!exists(&mut native, &key(1, "")));
-    assert_eq!(get(&mut native, &key(1, "")), Reply::Nil);
-    assert!(!exists(&mut ordinary, &key(2, "")));
-    assert!(loads(&mut ordinary, &key(1, "")));
-    assert!(ordinary.words("INFO").text().contains("lmcache_resp_url_clients:1\r\n"));
+    let mut ordinary = server.client();
+    assert_eq!(ordinary.words("DBSIZE"), Reply::Integer(0));
+    assert!(ordinary.words("INFO").text().contains("lmcache_resp_url_clients:2\r\n"));
 }
 
 #[test]
@@ -151,8 +152,11 @@ fn engines_get_no_error_for_a_rejected_value_and_dont_misread_the_stored_one() {
     let server = Server::start("memory_mib = 16");
     let mut other = server.client();
     assert_eq!(other.words("CLIENT SETINFO LIB-NAME glide"), ok());
-    assert_eq!(other.call(&[b"SET", key(2, "").as_bytes(), &vec![0; 5 << 20]]), ok());
-    assert!(!exists(&mut other, &key(2, "")));
+    assert_eq!(
+        other.call(&[b"SET", key(2, "kv_bytes").as_bytes(), &vec![0; 5 << 20]]),
+        ok()
+    );
+    assert!(!exists(&mut other, &key(2, "kv_bytes")));
     set_pair(&mut other, 3);
     for suffix in ["kv_bytes", "metadata"] {
         assert_eq!(other.words(&format!("SET {} other", key(3, suffix))), ok());
