@@ -19,6 +19,7 @@ from client import get, post
 from faulty_engine import CHAT, MESSAGES, RESPONSES, STOP_REASONS, FaultyEngine, answer_events, body, stream
 from gateway import address, assignment, extension
 from mock_engine import MockEngine, Reply, sglang
+from pausing_engine import PausingEngine
 from pickers import PICKER, Site
 from roles import Process
 from testkit import HANG_SECONDS, Port, cairn_binary, tool, wait_until
@@ -298,6 +299,31 @@ def test_choice_that_vllm_drops_before_its_token_is_an_error(tmp_path, behind):
     calls = [call for call in CALLS if call.is_streamed and call.path in (CHAT, COMPLETIONS)]
     with deployment(tmp_path, "nothing", behind) as (_, _, client):
         assert {call: client.ask(call, "dropped") for call in calls} == dict.fromkeys(calls, ERROR)
+
+
+@pytest.mark.parametrize("front", ["nothing", "picker"])
+def test_sdk_raises_for_a_response_that_a_pause_has_aborted(tmp_path, front):
+    def raises(call):
+        engine.paused.clear()
+        router.wait_for([engine])
+        try:
+            result = client.anthropic.messages.create(**body(call.path, "story"), stream=call.is_streamed)
+            list(result if call.is_streamed else [])
+        except Exception:
+            return True
+        return False
+
+    with Site(cairn_binary(), cairn_binary(), tmp_path) as site:
+        engine = PausingEngine("sglang")
+        router = site.router([engine], **({"picker": PICKER} if front == "picker" else {}))
+        with in_front(front, site, router, engine) as url:
+            client = Client(url)
+            for call in (Call(MESSAGES, False), Call(MESSAGES, True)):
+                engine.reason = "length"
+                assert not raises(call)
+                engine.reason = "stop"
+                # On a busy host, the mock's replies can be too late.
+                assert any(raises(call) for _ in range(10))
 
 
 def test_repeated_finish_reason_ends_no_other_choice(tmp_path):

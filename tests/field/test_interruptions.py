@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client import get, post
-from faulty_engine import CHAT, FaultyEngine, answer, body, error
+from faulty_engine import CHAT, FaultyEngine, answer, answer_events, body, error, stream
 from mock_engine import Reply, sglang
 from testkit import HANG_SECONDS
 
@@ -78,6 +78,62 @@ def test_only_a_trainer_waits_for_ever_for_the_last_engine(today, is_training, s
         threading.Timer(6, engine.released.set).start()
     assert ask(router).status == status and starts([engine]) == 1
     engine.released.set()
+
+
+def pausing_gracefully(waiting=0):
+    """vLLM after `/pause?mode=wait`: it reports the pause at once, and its counters rise until it has finished its request."""
+
+    def metrics(_):
+        gauges = f'vllm:num_requests_running{{engine="0"}} 1\nvllm:num_requests_waiting{{engine="0"}} {waiting}\n'
+        return Reply(200, f'{gauges}vllm:generation_tokens_total{{engine="0"}} {len(engine.seen)}\n')
+
+    def finish_late(own, request):
+        own.released.wait(5 if not waiting else HANG_SECONDS)
+        return answer(request)
+
+    engine = FaultyEngine(finish_late)
+    engine.routes |= {"/is_paused": lambda _: Reply(200, {"is_paused": starts([engine]) > 0}), "/metrics": metrics}
+    return engine
+
+
+@pytest.mark.parametrize("spares", [0, 1])
+def test_request_stays_while_a_paused_engine_finishes_it(today, spares):
+    engines = [pausing_gracefully(), *(FaultyEngine() for _ in range(spares))]
+    router = today.router(engines, policy="round-robin", queue={"wait_for_pause_ms": 100})
+    assert [ask(router, number).status for number in range(len(engines))] == [200] * len(engines)
+    assert [starts([engine]) for engine in engines] == [1] * len(engines)
+
+
+def test_queued_stream_leaves_an_engine_that_finishes_others(today):
+    engines = [pausing_gracefully(waiting=1), FaultyEngine()]
+    router = today.router(engines, policy="round-robin")
+    assert [ask(router, number, stream=True).status for number in range(2)] == [200] * 2 and starts(engines) == 3
+    engines[0].released.set()
+
+
+def test_stream_outlasts_a_step_in_which_sglang_is_unhealthy(today):
+    """SGLang fails `/ping` and `/ready` once its `/health` has seen no output for 20 s."""
+
+    def with_long_step(events):
+        yield from events[:3]
+        in_step.set()
+        time.sleep(4)
+        in_step.clear()
+        yield from events[3:]
+
+    engine, in_step = sglang(), threading.Event()
+    engine.routes |= dict.fromkeys(("/ping", "/ready", "/health", "/health_generate"), lambda _: Reply(503 if in_step.is_set() else 200))
+    engine.routes[CHAT] = lambda _: stream(with_long_step(answer_events(CHAT, 2)))
+    router = today.router([engine], frozen_after_ms=1_000)
+    response = ask(router, stream=True)
+    assert response.body.endswith(b"[DONE]\n\n") and b"error" not in response.body
+
+
+@pytest.mark.parametrize(("owner", "is_whole"), [("vllm", False), ("sglang", False), ("library", True)])
+def test_stream_needs_all_choices_if_its_engine_obeys_n(today, owner, is_whole):
+    engine = FaultyEngine()
+    engine.owner = owner
+    assert (b"engine_aborted" not in ask(today.router([engine]), stream=True, n=2).body) == is_whole
 
 
 def test_requests_wait_for_the_end_of_a_pause(today):

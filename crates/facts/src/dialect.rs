@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::api::Route;
 use crate::hashed_salts::HashedSalts;
 use crate::metrics::MetricNames;
+use crate::outputs::Outputs;
 use crate::peer_fetch::PeerFetch;
 use crate::priorities::Priorities;
 use crate::salted_paths::{ReleaseNumber, SaltedPaths};
@@ -24,6 +25,8 @@ pub struct Dialect {
     pub routes: Routes,
     /// What requests may have.
     pub accepts: Members,
+    /// What responses have, and what they hide.
+    pub outputs: Outputs,
     /// Where `cache_salt` has an effect.
     pub salt: SaltRules,
     /// How requests name models and adapters.
@@ -58,6 +61,8 @@ pub struct Routes {
     pub health: &'static str,
     /// Whether that route passes only with status 200. Otherwise, only a server error fails.
     pub health_needs_ok: bool,
+    /// Whether that route has status 503 during a long scheduler step, after which the engine finishes its requests.
+    pub health_fails_in_long_step: bool,
     /// Generates a token without waiting in the queue, and fails with status 503. `None`: probes are ordinary requests.
     pub scheduler_check: Option<&'static str>,
     /// A call to the scheduler's process, for an engine that passes health checks until that process has exited.

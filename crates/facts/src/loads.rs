@@ -44,6 +44,19 @@ impl Loads {
         dialects::read_loads(api, engine_type).await
     }
 
+    /// Asks an engine for the number of requests that all its ranks run; `None` if it reports no load.
+    pub async fn read_running<A: Api>(api: &A, engine_type: EngineType) -> Option<u32> {
+        let loads = match Self::read(api, engine_type).await.ok() {
+            Some(loads) => loads,
+            // A proxy may hide the family's own route.
+            None => Self::read_page(api, engine_type).await.ok()?,
+        };
+        match loads.0 {
+            Reading::Metrics(page) => page.load(0, 1).map(|load| load.running),
+            Reading::ByRank(loads) => loads.values().map(|load| load.running).reduce(u32::saturating_add),
+        }
+    }
+
     /// Reads the loads on the metrics page.
     pub(crate) async fn read_page<A: Api>(api: &A, engine_type: EngineType) -> Result<Self, ReadError<A::Error>> {
         let page = EngineMetrics::read(api, engine_type)

@@ -17,6 +17,7 @@ pub(crate) mod engines;
 pub(crate) mod examine;
 pub(crate) mod groups;
 pub(crate) mod health_checks;
+pub(crate) mod hidden_aborts;
 pub(crate) mod known_engines;
 pub(crate) mod last_tenants;
 pub(crate) mod listed;

@@ -1,6 +1,7 @@
 //! Reads a response while it is relayed: events, tokens, usage and errors.
 
 pub(crate) mod choices;
+pub(crate) mod doubt;
 mod ending;
 pub(crate) mod error_event;
 pub(crate) mod event;

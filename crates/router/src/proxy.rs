@@ -32,6 +32,7 @@ use crate::api::routes::{Route, route};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::examine::survives;
+use crate::fleet::hidden_aborts::AbortCheck;
 use crate::metrics::Reason;
 use crate::metrics::interruption::Interruption;
 use crate::output::model_name::ModelName;
@@ -80,12 +81,13 @@ impl Proxy {
         loop {
             self.send_copy(request, &mut chosen, exchange);
             let mut watch = Watch::new(&self.tracker, &chosen);
-            let outcome = {
+            let mut outcome = {
                 let movable = upload.is_none().then_some(&attempts);
                 let sending = pin!(self.send(request, upload.as_mut(), exchange, &chosen, &attempts));
                 self.wait_for_outcome(sending, &mut watch, request, &chosen, movable)
                     .await?
             };
+            let abort_check = self.settle_first_bytes(&chosen.fleet, &mut outcome).await;
             let can_repeat = !upload.as_ref().is_some_and(Upload::has_begun);
             let ending = ending_of(&outcome.sent);
             let mut failure = ending.and_then(AttemptResult::failure);
@@ -147,6 +149,7 @@ impl Proxy {
                 length: response.length,
                 tracked: TrackedResponse::new(&self.tracker, exchange, request, chosen, head),
                 continuation: None,
+                abort_check,
                 alias,
             };
             relay.tracked.set_decode_span(outcome.decode_span);
@@ -158,6 +161,21 @@ impl Proxy {
             }
             return Ok(Response::from_parts(response.head, Box::new(relay)));
         }
+    }
+
+    /// Finds out whether an end in the first bytes hides an abort. Returns the check for later bytes, if they need one.
+    async fn settle_first_bytes(&self, fleet: &Fleet, outcome: &mut Outcome) -> Option<Box<AbortCheck>> {
+        let response = outcome
+            .sent
+            .as_mut()
+            .ok()
+            .filter(|response| response.reader.may_doubt())?;
+        let mut check = Box::new(AbortCheck::new(fleet.worker(outcome.worker)?.1, &self.upstream));
+        if response.reader.is_in_doubt() {
+            let is_aborted = poll_fn(|cx| check.poll(cx)).await;
+            response.settle(is_aborted);
+        }
+        Some(check)
     }
 
     /// `None` if a worker has aborted a request because the trainer wanted that. The trainer then gets the response
@@ -326,7 +344,7 @@ impl Proxy {
         let edited = attempt.edit(&edits)?;
         let to = Recipient {
             headers,
-            expected: attempt.expected(&edited),
+            expected: attempt.expected(worker, &edited),
             reservation: Some(reservation),
             records: attempt.asks_for_ids(worker),
         };

@@ -4,6 +4,7 @@
 
 use super::vllm;
 use crate::dialect::{Dialect, Members, Names, SaltRules};
+use crate::outputs::Outputs;
 
 pub(super) use vllm::{read_activity, read_loads, read_settings, read_tasks};
 
@@ -15,6 +16,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         token_prompts: false,
         ..vllm::DIALECT.accepts
     },
+    outputs: Outputs::PLAIN,
     salt: SaltRules {
         obeyed: &[],
         ..vllm::DIALECT.salt

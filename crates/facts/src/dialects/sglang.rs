@@ -15,6 +15,7 @@ use crate::dialect::{
     Ranks, Routes, SaltRules, SplitKind,
 };
 use crate::metrics::METRICS;
+use crate::outputs::{HiddenAbort, Outputs};
 use crate::salted_paths::SaltedPaths;
 use crate::{Activity, Load, Loads, Priorities, Tasks};
 
@@ -33,6 +34,8 @@ pub(super) const DIALECT: Dialect = Dialect {
         // `/health` waits for the current scheduler step.
         health: "/ping",
         health_needs_ok: false,
+        // A `/health` that sees no output for 20 s marks the server as unhealthy, until a later one passes.
+        health_fails_in_long_step: true,
         scheduler_check: Some("/health"),
         scheduler_call: None,
         metrics: METRICS,
@@ -73,6 +76,34 @@ pub(super) const DIALECT: Dialect = Dialect {
         checks_thinking_budget: false,
         omits_zero_hit_at: None,
         rank_at_responses_since: None,
+    },
+    outputs: Outputs {
+        obeys_n: true,
+        // Its flag only changes the default of `include_usage`.
+        may_force_usage: false,
+        hidden_aborts: &[
+            HiddenAbort {
+                path: "/v1/messages",
+                reasons: &["end_turn"],
+                in_streams: true,
+                with_members: &[],
+                reported_since: None,
+            },
+            // The Rust front end has a second handler for such chats, which knows no abort (`chat_finish_reason`).
+            HiddenAbort {
+                path: "/v1/chat/completions",
+                reasons: &["stop", "tool_calls"],
+                in_streams: true,
+                with_members: &[
+                    "input_ids",
+                    "return_cached_tokens_details",
+                    "return_meta_info",
+                    "return_prompt_token_ids",
+                    "return_token_ids",
+                ],
+                reported_since: None,
+            },
+        ],
     },
     salt: SaltRules {
         obeyed: &[

@@ -8,6 +8,7 @@ use cairn_index::EngineType;
 
 use crate::api::{Api, Effort, ReadError, Route};
 use crate::dialect::{Advice, ChatKind, Dialect, EventSetup, Members, Names, Ranks, Routes};
+use crate::outputs::Outputs;
 use crate::{Activity, Loads, Priorities};
 
 // As in vLLM, a server has only the routes of its model's task.
@@ -21,6 +22,7 @@ pub(super) const DIALECT: Dialect = Dialect {
     routes: Routes {
         health: "/health",
         health_needs_ok: true,
+        health_fails_in_long_step: false,
         // `/health_generate` waits in the queue.
         scheduler_check: None,
         scheduler_call: None,
@@ -55,6 +57,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         omits_zero_hit_at: Some("/v1/messages"),
         rank_at_responses_since: None,
     },
+    outputs: Outputs::PLAIN,
     salt: salts::RULES,
     names: Names {
         may_be_several: false,

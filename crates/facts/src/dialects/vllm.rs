@@ -13,6 +13,7 @@ use crate::dialect::{
     Ranks, Routes, SaltRules, SplitKind,
 };
 use crate::metrics::METRICS;
+use crate::outputs::{HiddenAbort, Outputs};
 use crate::salted_paths::SaltedPaths;
 use crate::{Activity, Loads, Priorities, Tasks};
 
@@ -31,6 +32,7 @@ pub(super) const DIALECT: Dialect = Dialect {
     routes: Routes {
         health: "/health",
         health_needs_ok: true,
+        health_fails_in_long_step: false,
         scheduler_check: None,
         scheduler_call: Some(IS_PAUSED.path),
         metrics: METRICS,
@@ -72,6 +74,35 @@ pub(super) const DIALECT: Dialect = Dialect {
         checks_thinking_budget: true,
         omits_zero_hit_at: None,
         rank_at_responses_since: Some((0, 33)),
+    },
+    outputs: Outputs {
+        obeys_n: true,
+        // `--enable-force-include-usage`
+        may_force_usage: true,
+        hidden_aborts: &[
+            HiddenAbort {
+                path: "/v1/responses",
+                reasons: &["completed"],
+                in_streams: true,
+                with_members: &[],
+                reported_since: None,
+            },
+            // A parsed tool call replaces any finish reason.
+            HiddenAbort {
+                path: "/v1/chat/completions",
+                reasons: &["tool_calls"],
+                in_streams: false,
+                with_members: &[],
+                reported_since: Some((0, 36)),
+            },
+            HiddenAbort {
+                path: "/v1/messages",
+                reasons: &["tool_use"],
+                in_streams: false,
+                with_members: &[],
+                reported_since: Some((0, 36)),
+            },
+        ],
     },
     salt: SaltRules {
         obeyed: &[

@@ -46,11 +46,17 @@ const FAILED_CHECKS_MAX: u32 = 2;
 /// engine.
 const AWAITED_FOR: Duration = Duration::from_secs(3);
 
+/// A check of the scheduler that has waited this long shows a long step. A pause is noticed sooner. SGLang becomes unready
+/// after 20 s without output, and a check begins within the first 11 s.
+const LONG_STEP: Duration = Duration::from_secs(8);
+
 /// Why a check failed, in words.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CheckFailure {
     /// The engine responded with an error, but may still serve requests.
     Status(String),
+    /// The engine says that it gets no output from its scheduler, or that it shuts down. It keeps its requests.
+    Unready(String),
     /// The engine didn't respond in time, but may still serve requests.
     Late(String),
     /// The engine accepts no connections.
@@ -130,12 +136,16 @@ pub(crate) struct Engine {
     pub transfers: Transfers,
     /// Whether the engine was alive after the latest abort.
     pub survival: Fresh<bool>,
+    /// Whether a pause had just aborted the engine's requests at the latest query.
+    pub(super) aborting_pause: Fresh<bool>,
     /// When the last complete check began that has read everything.
     pub(super) read: Mutex<Option<Instant>>,
     /// When a request last asked for such a check.
     pub(super) read_requested: Mutex<Option<Instant>>,
     /// The scheduler doesn't respond, although the HTTP server does.
     stuck: AtomicBool,
+    /// When the open check of the scheduler began.
+    scheduler_asked: Mutex<Option<Instant>>,
     /// Position of the engine's type in [`EngineType::ALL`].
     engine_type: AtomicUsize,
     /// Whether that type is from an agent's registration.
@@ -231,9 +241,11 @@ impl Engine {
             unread_settings: Mutex::new(None),
             transfers: Transfers::default(),
             survival: Fresh::default(),
+            aborting_pause: Fresh::default(),
             read: Mutex::new(None),
             read_requested: Mutex::new(None),
             stuck: AtomicBool::new(false),
+            scheduler_asked: Mutex::new(None),
             engine_type: AtomicUsize::new(EngineType::FALLBACK as usize),
             is_registered: AtomicBool::new(false),
             refuses_key: AtomicBool::new(false),
@@ -293,6 +305,7 @@ impl Engine {
         match self.failure.lock().clone() {
             Some(
                 CheckFailure::Status(why)
+                | CheckFailure::Unready(why)
                 | CheckFailure::Late(why)
                 | CheckFailure::Down(why)
                 | CheckFailure::Frozen(why),
@@ -327,7 +340,7 @@ impl Engine {
         match *self.failure.lock() {
             Some(CheckFailure::Frozen(_)) => Reach::Frozen,
             Some(CheckFailure::Down(_) | CheckFailure::Status(_)) => Reach::Closed,
-            Some(CheckFailure::Late(_)) | None => Reach::Answers,
+            Some(CheckFailure::Unready(_) | CheckFailure::Late(_)) | None => Reach::Answers,
         }
     }
 
@@ -386,6 +399,13 @@ impl Engine {
     /// The engine's settings; `None` before the first read.
     pub(crate) fn settings(&self) -> Option<Arc<Settings>> {
         self.settings.lock().clone()
+    }
+
+    /// The major and minor number of the engine's release, if it names one.
+    pub(crate) fn release(&self) -> Option<(u32, u32)> {
+        let settings = self.settings()?;
+        let mut numbers = settings.version.as_ref()?.split('.').map(str::parse::<u32>);
+        numbers.next()?.ok().zip(numbers.next()?.ok())
     }
 
     /// How the engine says that it reads `priority`.
@@ -499,10 +519,22 @@ impl Engine {
         self.pause.is_on()
     }
 
+    /// Whether the scheduler has failed its check, or keeps it waiting, although no pause was seen before.
+    pub(super) fn is_in_long_step(&self) -> bool {
+        let is_late = self.scheduler_asked.lock().is_some_and(|at| at.elapsed() >= LONG_STEP);
+        !self.is_asleep() && (is_late || self.stuck.load(Ordering::Relaxed))
+    }
+
+    /// Records that a check of the scheduler begins. [`Engine::set_stuck`] ends the check.
+    pub(super) fn ask_scheduler(&self, now: Instant) {
+        *self.scheduler_asked.lock() = Some(now);
+    }
+
     /// Records whether the scheduler responds. Returns whether the engine's health changed.
     pub(crate) fn set_stuck(&self, stuck: bool) -> bool {
         let before = self.health();
         self.stuck.store(stuck, Ordering::Relaxed);
+        *self.scheduler_asked.lock() = None;
         before != self.health()
     }
 
@@ -644,6 +676,36 @@ mod tests {
         assert_eq!(engine.health(), Health::Healthy);
         engine.record_check(Err(CheckFailure::Status(String::new())));
         assert_eq!(engine.health(), Health::Unhealthy);
+    }
+
+    #[test]
+    fn unready_engine_keeps_its_open_requests() {
+        for (failure, reach) in [
+            (CheckFailure::Unready(String::new()), Reach::Answers),
+            (CheckFailure::Status(String::new()), Reach::Closed),
+        ] {
+            let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
+            engine.record_check(Err(failure.clone()));
+            engine.record_check(Err(failure));
+            assert_eq!((engine.health(), engine.reach()), (Health::Unhealthy, reach));
+        }
+    }
+
+    #[test]
+    fn late_or_failed_check_of_the_scheduler_shows_a_long_step() {
+        let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
+        engine.ask_scheduler(Instant::now());
+        assert!(!engine.is_in_long_step());
+        engine.ask_scheduler(Instant::now().checked_sub(LONG_STEP).unwrap());
+        assert!(engine.is_in_long_step());
+        for stuck in [true, false] {
+            engine.set_stuck(stuck);
+            assert_eq!(engine.is_in_long_step(), stuck);
+        }
+
+        engine.pause.set(cairn_facts::Activity::Paused);
+        engine.ask_scheduler(Instant::now().checked_sub(LONG_STEP).unwrap());
+        assert!(!engine.is_in_long_step(), "the pause explains the silence");
     }
 
     #[test]

@@ -90,13 +90,15 @@ pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
 
 /// Requests two paths, because llm-d's sidecar answers the health check itself, and a dead vLLM still lists models.
 async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
+    let routes = &engine.dialect().routes;
     let of = async |path| match get(engine, upstream, path, CHECK_TIMEOUT).await {
+        Ok((StatusCode::SERVICE_UNAVAILABLE, _)) if routes.health_fails_in_long_step => Liveness::Unknown,
         Ok((status, _)) if status.is_server_error() => Liveness::Dead,
         Ok(_) => Liveness::Alive,
         Err(NoResponse::Refusal(_)) => Liveness::Dead,
         Err(NoResponse::Silence(_)) => Liveness::Unknown,
     };
-    match of(engine.dialect().routes.health).await {
+    match of(routes.health).await {
         Liveness::Alive => of("/v1/models").await,
         other @ (Liveness::Dead | Liveness::Unknown) => other,
     }

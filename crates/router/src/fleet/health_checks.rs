@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_facts::{Activity, NIM_HEALTH_PATH, is_absent};
+use cairn_facts::{Activity, EngineMetrics, NIM_HEALTH_PATH, is_absent};
 use cairn_index::Role;
 use http::StatusCode;
 use rand::RngExt;
@@ -40,6 +40,8 @@ const GENERATION_INTERVAL: Duration = Duration::from_secs(10);
 /// The factor by which checks are more frequent while requests may wait for the end of an engine's pause.
 const PAUSE_SPEEDUP: u32 = 5;
 const SHORT_PAUSE: Duration = Duration::from_secs(600);
+/// Longest pause between two checks of a paused engine that has requests. Each check shows whether it still works on them.
+const HELD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The routes that replace a missing `/health` or `/ping`, the most telling first. Every server has the last one.
 const OTHER_HEALTH_PATHS: [&str; 2] = [NIM_HEALTH_PATH, "/v1/models"];
@@ -94,8 +96,6 @@ async fn check_server(
     let mut is_reported = false;
     // The round of the next regular reading of the models.
     let mut models_round = 0;
-    // Whether the engine has endpoints that show a pause. vLLM has such endpoints in development mode only.
-    let mut shows_pause = true;
     let (mut silent_since, mut knows_ranks, mut absent_paths) = (None, false, 0);
     let mut reread = Reread::default();
     while engines.contains(engine) || engine.is_awaited() {
@@ -113,11 +113,15 @@ async fn check_server(
             models_round = round + MODELS_EVERY_CHECKS;
         }
         let mut seen = None;
-        if passed && (models_due || shows_pause) {
+        if passed && (models_due || engine.pause.is_shown()) {
             seen = Activity::read(&EngineApi::new(engine, upstream, CHECK_TIMEOUT), engine.engine_type()).await;
-            shows_pause = seen.is_some();
+            engine.pause.set_shown(seen.is_some());
         }
-        let seen = seen.unwrap_or_default();
+        // SGLang reports a pause and a failed check of its scheduler alike.
+        let seen = match seen {
+            Some(Activity::Paused) if engine.is_in_long_step() => Activity::Running,
+            other => other.unwrap_or_default(),
+        };
         let has_resumed = engine.is_asleep() && seen == Activity::Running;
         let weights_due = has_resumed || pairs_may_change(engine) || (reread.is_due(round) && engine.awaits_weights());
         // Read before the engine gets requests again: the engine may have restarted, or have got new weights during the
@@ -156,6 +160,10 @@ async fn check_server(
         if passed && !engine.is_asleep() {
             test_refused(engine, upstream).await;
         }
+        let has_held_requests = passed && !times.is_training && engine.is_asleep() && engine.is_awaited();
+        if has_held_requests {
+            read_work_in_pause(engine, upstream).await;
+        }
         // Failed requests cause further checks, but not a check per request.
         tokio::time::sleep(RECHECK_PAUSE.min(interval / 10)).await;
         // Jitter, so that the checks of several routers don't synchronise.
@@ -163,7 +171,19 @@ async fn check_server(
         if engine.pause.age().is_some_and(|age| age < SHORT_PAUSE) {
             pause /= PAUSE_SPEEDUP;
         }
+        if has_held_requests {
+            pause = pause.min(HELD_INTERVAL);
+        }
         let _ = tokio::time::timeout(pause, engine.wait_for_recheck()).await;
+    }
+}
+
+/// Reads the counters of a paused engine. vLLM reports a graceful pause at once, and goes on with its running requests.
+async fn read_work_in_pause(engine: &Engine, upstream: &Upstream) {
+    let api = EngineApi::new(engine, upstream, CHECK_TIMEOUT);
+    let page = EngineMetrics::read(&api, engine.engine_type()).await;
+    if let Some(load) = page.ok().flatten().and_then(|page| page.load(0, 1)) {
+        engine.pause.note_load(load);
     }
 }
 
@@ -208,6 +228,7 @@ fn pairs_may_change(engine: &Engine) -> bool {
 /// Finds engines whose scheduler hangs though the server responds. The check lasts as long as the current scheduler
 /// step, which can take many seconds under load, so a pending check decides nothing.
 async fn check_scheduler(engines: &Engines, engine: &Arc<Engine>, upstream: &Upstream, changed: &Notify) {
+    let mut has_failed = false;
     while engines.contains(engine) {
         tokio::time::sleep(GENERATION_INTERVAL).await;
         // Other schedulers are watched while the engine has requests.
@@ -216,17 +237,18 @@ async fn check_scheduler(engines: &Engines, engine: &Arc<Engine>, upstream: &Ups
         };
         // A paused engine generates nothing, and would consider itself unhealthy after the check. Only a check that passes ends
         // that state.
-        if engine.is_asleep() && engine.health() != Health::Unhealthy {
+        if engine.is_asleep() && engine.health() != Health::Unhealthy && !has_failed {
             continue;
         }
+        engine.ask_scheduler(Instant::now());
         let response = get(engine, upstream, path, GENERATION_TIMEOUT).await;
         // A refused connection is found by the other checks.
-        let stuck = match response {
+        has_failed = match response {
             Ok((status, _)) => status == StatusCode::SERVICE_UNAVAILABLE,
             Err(NoResponse::Silence(_)) => true,
             Err(NoResponse::Refusal(_)) => false,
         };
-        if engine.set_stuck(stuck && !engine.is_asleep()) {
+        if engine.set_stuck(has_failed && !engine.is_asleep()) {
             changed.notify_one();
         }
     }
@@ -276,6 +298,9 @@ async fn check(
         Ok((status, _)) if is_absent(status.as_u16()) && *absent_paths < OTHER_HEALTH_PATHS.len() => {
             *absent_paths += 1;
             Box::pin(check(engine, upstream, times, silent_since, absent_paths, changed)).await
+        }
+        Ok((StatusCode::SERVICE_UNAVAILABLE, _)) if routes.health_fails_in_long_step => {
+            Err(CheckFailure::Unready(format!("{path} has status 503")))
         }
         Ok((status, _)) if !passes(status) => {
             Err(CheckFailure::Status(format!("{path} has status {}", status.as_u16())))

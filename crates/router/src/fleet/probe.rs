@@ -106,10 +106,7 @@ impl Probe<'_> {
             // A parser may swallow the token, so only a stream's usage event proves the output.
             has_output: generates && (stream.is_empty() || self.member == Some(USAGE)),
             is_streamed: !stream.is_empty(),
-            prompts: 1,
-            choices: 1,
-            strip_usage: false,
-            needs_whole: false,
+            ..Expected::ANYTHING
         };
         (path, body, expected)
     }

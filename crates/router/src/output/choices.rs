@@ -224,11 +224,9 @@ mod tests {
         let expected = Expected {
             endpoint,
             is_streamed: content_type == "text/event-stream",
-            prompts: 1,
             choices,
             has_output: true,
-            strip_usage: false,
-            needs_whole: false,
+            ..Expected::ANYTHING
         };
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, http::HeaderValue::from_static(content_type))]);
         let mut reader = ResponseReader::new(expected, StatusCode::OK, &headers);

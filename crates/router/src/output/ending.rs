@@ -23,6 +23,8 @@ pub(super) struct Ending {
     member: Vec<u8>,
     is_message: bool,
     has_stop_reason: bool,
+    /// The stop reason or the status, without quotes.
+    reason: Vec<u8>,
     /// Whether the response names a reason to have no output: it is still to come, or was refused or filtered.
     may_be_empty: bool,
     /// The JSON of the output, if that is short.
@@ -50,6 +52,7 @@ impl Ending {
             member: Vec::new(),
             is_message: false,
             has_stop_reason: false,
+            reason: Vec::new(),
             may_be_empty: false,
             output: Vec::new(),
             fault: None,
@@ -94,6 +97,11 @@ impl Ending {
         self.fault.clone().or(lacks_reason.then_some(Fault::ABORT))
     }
 
+    /// Whether the response's stop reason or status is one of these.
+    pub(super) fn has_reason(&self, reasons: &[&str]) -> bool {
+        reasons.iter().any(|reason| reason.as_bytes() == self.reason)
+    }
+
     /// Whether the response has no output, and names no reason for that.
     pub(super) fn is_blank(&self) -> bool {
         fn are_blank(items: &Value) -> bool {
@@ -130,10 +138,12 @@ impl Ending {
                 b"\"type\"" => self.is_message = value == b"\"message\"",
                 b"\"stop_reason\"" => {
                     self.has_stop_reason = value != b"null";
+                    text.unwrap_or_default().clone_into(&mut self.reason);
                     self.may_be_empty |= value == b"\"refusal\"";
                     self.fault = self.fault.take().or(text.and_then(Fault::of_reason));
                 }
                 b"\"status\"" => {
+                    text.unwrap_or_default().clone_into(&mut self.reason);
                     self.may_be_empty |= matches!(value, b"\"queued\"" | b"\"in_progress\"" | b"\"incomplete\"");
                     self.fault = self.fault.take().or(text.and_then(Fault::of_reason));
                 }

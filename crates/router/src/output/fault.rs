@@ -15,6 +15,13 @@ const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", 
 /// Parts of the messages with which SGLang ends requests for lack of capacity. At `/v1/responses`, nothing else says
 /// so.
 const OVERLOADED: [&str; 3] = ["queue is full", "higher priority request", "waiting timeout"];
+/// TGI's error events always have status 422. But the request isn't at fault if the message begins like this.
+const OTHER_STATUS_OF_TGI: [(&str, u64); 4] = [
+    ("Model is overloaded", 429),
+    ("Request failed during generation", 500),
+    ("Incomplete generation", 500),
+    ("Stream event serialization error", 500),
+];
 /// Parts of Envoy's own responses if nothing was sent to the engine.
 const NOT_CONNECTED: [&str; 3] = ["connection failure", "connection timeout", "no healthy upstream"];
 
@@ -71,8 +78,12 @@ impl Fault {
         let Some(error) = error_in(&value) else {
             return early_end(&value);
         };
-        let code = error["code"].as_u64().or(error["status_code"].as_u64());
         let message = error["message"].as_str().unwrap_or_default();
+        let of_tgi = error["http_status_code"].as_u64().map(|status| {
+            let other = OTHER_STATUS_OF_TGI.iter().find(|(start, _)| message.starts_with(start));
+            other.map_or(status, |(_, status)| *status)
+        });
+        let code = error["code"].as_u64().or(error["status_code"].as_u64()).or(of_tgi);
         let status = match (code, error["type"].as_str().unwrap_or_default()) {
             (Some(code @ 400..600), _) => code as u16,
             (_, "overloaded_error" | "ServiceUnavailableError") => 503,
@@ -136,5 +147,23 @@ pub(super) fn cause_in(body: &[u8]) -> Option<Cause> {
         Some(Cause::Overload)
     } else {
         TOO_LONG.iter().any(says).then_some(Cause::TooLong)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_event_of_tgi_says_whose_fault_it_is() {
+        for (message, status) in [
+            ("Input validation error: `inputs` must have less than 1024 tokens", 422),
+            ("Template error: syntax error", 422),
+            ("Model is overloaded", 429),
+            ("Request failed during generation: CUDA out of memory", 500),
+        ] {
+            let event = json!({"error": {"message": message, "http_status_code": 422}}).to_string();
+            assert_eq!(Fault::find(event.as_bytes()).unwrap().status, status, "{event}");
+        }
     }
 }

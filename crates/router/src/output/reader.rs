@@ -8,6 +8,7 @@ use cairn_routing::{AttemptResult, ExchangeEnd, Failure, Micros, Observed, Shown
 use http::{HeaderMap, StatusCode, header};
 
 use super::choices::Choices;
+use super::doubt::Doubt;
 use super::ending::Ending;
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
@@ -34,15 +35,20 @@ pub(crate) struct Expected {
     pub endpoint: Endpoint,
     /// Whether the request asks for a stream of events.
     pub is_streamed: bool,
-    pub prompts: u32,
+    /// Number of choices without which a stream is incomplete. Some servers ignore `n`, and send one for each prompt.
+    pub choices_min: u32,
     /// Number of choices, for all prompts together.
     pub choices: u32,
     /// Whether the request asks for at least one token.
     pub has_output: bool,
     /// Whether to remove the usage event, which the client didn't request.
     pub strip_usage: bool,
+    /// Whether the server may report usage in each event even if nobody requests that.
+    pub may_force_usage: bool,
     /// Whether an aborted response counts as an error of the engine. Only trainers want such a response.
     pub needs_whole: bool,
+    /// The finish reasons, stop reasons or statuses that may hide an abort. See [`ResponseReader::is_in_doubt`].
+    pub doubtful_reasons: &'static [&'static str],
 }
 
 /// The reader of one response.
@@ -55,6 +61,8 @@ pub(crate) struct ResponseReader {
     possible_events: Option<Box<SseReader>>,
     /// Reads the events first, if the router has asked for token ids.
     pub recorder: Option<Box<Recorder>>,
+    /// `None` if every end is what it seems.
+    doubt: Option<Box<Doubt>>,
     end: Option<ExchangeEnd>,
     id: IdSearch,
 }
@@ -90,18 +98,21 @@ impl Expected {
     pub(crate) const ANYTHING: Self = Self {
         endpoint: Endpoint::Other,
         is_streamed: false,
-        prompts: 1,
+        choices_min: 1,
         choices: 1,
         has_output: false,
         strip_usage: false,
+        may_force_usage: true,
         needs_whole: false,
+        doubtful_reasons: &[],
     };
 
     fn events(self) -> SseReader {
         let mut events = SseReader::new(self.endpoint.api().stream, self.strip_usage);
         events.choices = Choices::new(self.choices);
         events.needs_whole = self.needs_whole;
-        events.end.prompts = self.prompts;
+        events.may_force_usage = self.may_force_usage;
+        events.end.choices_min = self.choices_min;
         events.end.choices = self.choices;
         events.end.needs_token = self.needs_whole && self.has_output;
         events
@@ -124,6 +135,7 @@ impl ResponseReader {
         let has_events = status.is_success() && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM));
         let pause = (!status.is_success()).then(|| text(header::RETRY_AFTER)?.parse::<u64>().ok());
         let may_pool = status.is_success() && !expected.endpoint.api().generates;
+        let may_doubt = status.is_success() && expected.needs_whole && !expected.doubtful_reasons.is_empty();
         Self {
             expected,
             status,
@@ -137,6 +149,7 @@ impl ResponseReader {
             },
             possible_events: None,
             recorder: None,
+            doubt: may_doubt.then(|| Box::new(Doubt::new(expected.endpoint.api().stream, expected.doubtful_reasons))),
             end: None,
             id: IdSearch::default(),
         }
@@ -190,16 +203,56 @@ impl ResponseReader {
         }
 
         match &mut self.content {
-            Content::Events(events) => match &mut self.recorder {
-                None => events.push(data),
-                Some(recorder) => recorder.push(data, events),
-            },
+            Content::Events(events) => {
+                let relayed = match &mut self.recorder {
+                    None => events.push(data),
+                    Some(recorder) => recorder.push(data, events),
+                };
+                if let Some(doubt) = &mut self.doubt
+                    && events.end.may_have_reason(self.expected.endpoint.api().stream)
+                {
+                    doubt.note_events(&relayed);
+                }
+                relayed
+            }
             Content::Whole(tail) => {
                 tail.push(
                     &data,
                     TAIL_BYTES * self.expected.choices.clamp(1, TAIL_CHOICES_MAX) as usize,
                 );
+                if let Some(doubt) = &mut self.doubt {
+                    doubt.note_frame(&data, tail.ending.as_deref());
+                }
                 data
+            }
+        }
+    }
+
+    /// Whether the response can come to be in doubt.
+    pub(crate) fn may_doubt(&self) -> bool {
+        self.doubt.is_some()
+    }
+
+    /// Whether the last bytes for the client have an end that may hide an abort. They must then pass
+    /// [`ResponseReader::settle`] first.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.doubt.as_ref().is_some_and(|doubt| doubt.is_open) && self.fault().is_none()
+    }
+
+    /// Ends a doubt. Returns what the client gets in place of the `held` bytes. An aborted response that isn't a stream
+    /// becomes [unfinished](ResponseReader::is_unfinished).
+    pub(crate) fn settle(&mut self, held: Bytes, is_aborted: bool) -> Bytes {
+        let Some(doubt) = &mut self.doubt else { return held };
+        doubt.is_open = false;
+        if !is_aborted {
+            return held;
+        }
+        match &mut self.content {
+            Content::Events(events) => events.abort(held.slice(..doubt.start_in(&held).unwrap_or(0))),
+            Content::Whole(tail) => {
+                tail.fault = Some(Fault::unfinished());
+                tail.is_unfinished = true;
+                held
             }
         }
     }
@@ -216,7 +269,9 @@ impl ResponseReader {
                 let expected = self.expected;
                 // A request for the prompt's log probabilities has no output, and can be aborted too.
                 let is_generated = self.status.is_success() && (expected.has_output || expected.needs_whole);
+                let hidden_abort = tail.fault.take();
                 tail.read(is_generated, expected.choices);
+                tail.fault = hidden_abort.or(tail.fault.take());
                 if is_generated && end == ExchangeEnd::Complete && tail.fault.is_none() {
                     tail.fault = tail.fault_of_ending(expected.needs_whole && expected.has_output);
                 }
@@ -307,6 +362,10 @@ impl ResponseReader {
     /// The response's id, for the first call after it has arrived.
     pub(crate) fn take_id(&mut self) -> Option<ResponseId> {
         self.id.found.take()
+    }
+
+    pub(crate) fn expected(&self) -> Expected {
+        self.expected
     }
 
     pub(crate) fn status(&self) -> StatusCode {

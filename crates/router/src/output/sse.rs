@@ -52,9 +52,11 @@ pub(crate) struct SseReader {
     format: StreamFormat,
     /// Whether to remove the usage event.
     strip_usage: bool,
-    /// Whether chunks with text have a usage too. The router never requests that, so the engine always reports usage,
-    /// and the client expects the usage event.
+    /// Whether chunks with text have a usage too.
     usage_in_chunks: bool,
+    /// Whether that shows a server which always reports usage, so that the client expects the usage event. Other servers
+    /// add the usage to chunks because of the router's option.
+    pub(super) may_force_usage: bool,
     /// The start of an incomplete event.
     partial: BytesMut,
     /// The last two bytes of that event.
@@ -115,6 +117,7 @@ impl SseReader {
         Self {
             format,
             strip_usage,
+            may_force_usage: true,
             ..Self::default()
         }
     }
@@ -132,6 +135,13 @@ impl SseReader {
             return Bytes::new();
         }
         self.with_replacement(relayed)
+    }
+
+    /// Takes the end that was just read for an abort. Returns the events `before` that end, and an error event.
+    pub(super) fn abort(&mut self, before: Bytes) -> Bytes {
+        self.fault = Some(Fault::ABORT);
+        self.replace_early_end();
+        self.with_replacement(before)
     }
 
     fn with_replacement(&mut self, relayed: Bytes) -> Bytes {
@@ -301,7 +311,7 @@ impl SseReader {
         }
         self.usage = Some(usage);
         self.usage_in_chunks |= !is_usage_event;
-        !(self.strip_usage && is_usage_event && !self.usage_in_chunks)
+        !(self.strip_usage && is_usage_event) || (self.usage_in_chunks && self.may_force_usage)
     }
 
     /// The usage in an event, and whether the event has nothing else.
@@ -317,10 +327,10 @@ impl SseReader {
                 chunk.map_or((None, false), |chunk| {
                     // LiteLLM's usage event has a blank choice. So have the hidden tokens of an engine that reports usage in each event.
                     let may_be_blank = self.strip_usage && self.events > 1 && !self.usage_in_chunks;
-                    (
-                        chunk.usage,
-                        has_no_choice(&chunk) || (may_be_blank && chunk.has_only_blank_choices()),
-                    )
+                    let is_usage_event = has_no_choice(&chunk) || (may_be_blank && chunk.has_only_blank_choices());
+                    // Ollama has zeros in the other chunks.
+                    let usage = chunk.usage.filter(|usage| is_usage_event || !usage.is_zero());
+                    (usage, is_usage_event)
                 })
             }
             StreamFormat::Responses | StreamFormat::Messages | StreamFormat::Unknown => {

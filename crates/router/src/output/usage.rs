@@ -71,6 +71,11 @@ impl Usage {
             .fold(self.prompt_tokens, u64::saturating_add)
     }
 
+    /// Whether the usage counts no token at all.
+    pub(super) fn is_zero(&self) -> bool {
+        self.whole_prompt() == 0 && self.completion_tokens.unwrap_or(0) == 0
+    }
+
     /// This usage, completed by the `first` usage of the stream. The last event may have only the output's length.
     pub(super) fn after(self, first: Option<Self>) -> Self {
         match first {

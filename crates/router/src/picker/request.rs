@@ -281,7 +281,7 @@ impl Picker {
         let mut plan = attempt.edits(worker);
         chosen.name_peer(&mut plan);
         let edited = attempt.edit(&plan)?;
-        let expected = attempt.expected(&edited);
+        let expected = attempt.expected(worker, &edited);
         let to_engine = attempt.engine_request(worker, &span, edited.body);
         let mut edits = Edits {
             remove: withheld(&request.head.headers)

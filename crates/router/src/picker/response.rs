@@ -14,6 +14,7 @@ use super::messages::{Edits, Head, Mode, Part, Reply, Side};
 use super::stream::{Stream, out_of_order};
 use crate::error::ApiError;
 use crate::fleet::edit_tests::may_be_refusal;
+use crate::fleet::hidden_aborts::AbortCheck;
 use crate::front::Front;
 use crate::metrics::Reason;
 use crate::output::model_name::ModelName;
@@ -74,10 +75,15 @@ pub(super) async fn follow(
     }
     let before = headers.clone();
     headers.insert(QUEUE_DURATION, (waited.as_millis() as u64).into());
+    let reader = ResponseReader::new(expected, status, &headers);
+    let abort_check = match worker.and_then(|id| chosen.fleet.worker(id)) {
+        Some((_, worker)) if reader.may_doubt() => Some(AbortCheck::new(worker, &front.proxy.upstream)),
+        Some(_) | None => None,
+    };
     let response = ResponseHead {
         worker,
         is_of_sidecar: matches!(chosen.choice.plan, Plan::Split { .. }) && !status.is_success(),
-        reader: ResponseReader::new(expected, status, &headers),
+        reader,
         headers: &mut headers,
         watch,
     };
@@ -98,13 +104,13 @@ pub(super) async fn follow(
         ..Edits::default()
     };
     stream.send(Side::Response, Reply::Head(edits)).await?;
-    relay(stream, &head, Some(tracked), alias).await.map(Ok)
+    relay(stream, &head, Some(tracked), abort_check, alias).await.map(Ok)
 }
 
 /// Gives a response of the gateway itself back as it is.
 pub(super) async fn pass(stream: &mut Stream, head: &Head) -> Result<(), Status> {
     stream.send(Side::Response, Reply::Head(Edits::default())).await?;
-    relay(stream, head, None, None).await
+    relay(stream, head, None, None, None).await
 }
 
 /// `None` if the engine is given up. Unlike the proxy, the picker can't move a request to another one.
@@ -209,6 +215,7 @@ async fn relay(
     stream: &mut Stream,
     head: &Head,
     mut tracked: Option<TrackedResponse>,
+    mut abort_check: Option<AbortCheck>,
     mut alias: Option<ModelName>,
 ) -> Result<(), Status> {
     let mut renamed = |data: Bytes| alias.as_mut().map(|alias| alias.push(&data)).unwrap_or(data);
@@ -237,6 +244,12 @@ async fn relay(
                     && !data.is_empty()
                 {
                     data = tracked.chunk(data);
+                    if let Some(check) = &mut abort_check
+                        && tracked.is_in_doubt()
+                    {
+                        let is_aborted = poll_fn(|cx| check.poll(cx)).await;
+                        data = tracked.settle(data, is_aborted);
+                    }
                 }
                 if is_last {
                     let mut all = Pieces::default();

@@ -13,6 +13,7 @@ use crate::config::IgnoredSalt;
 use crate::error::ApiError;
 use crate::fleet::edits::{Edit, EditAt};
 use crate::fleet::engine_request::EngineRequest;
+use crate::fleet::hidden_aborts::doubtful_reasons;
 use crate::fleet::pool::Worker;
 use crate::fleet::probe::Probe;
 use crate::fleet::salts::Partner;
@@ -216,19 +217,27 @@ impl Attempt<'_> {
         async move { edit_tests::test(&engine, &upstream, like, &made, names_rank).await }
     }
 
-    /// The response that a body with these edits requests from the engine.
-    pub(crate) fn expected(&self, edited: &Edited) -> Expected {
+    /// The response that a body with these edits requests from a worker.
+    pub(crate) fn expected(&self, worker: &Worker, edited: &Edited) -> Expected {
         let endpoint = self.request.parsed.endpoint;
         let routing = &self.request.routing;
         let generates = endpoint.api().generates;
+        let is_streamed = self.request.parsed.streamed;
+        let outputs = &worker.dialect().outputs;
         Expected {
             endpoint,
-            is_streamed: self.request.parsed.streamed,
-            prompts: routing.prompts,
+            is_streamed,
+            choices_min: if outputs.obeys_n {
+                routing.sequences()
+            } else {
+                routing.prompts
+            },
             choices: routing.sequences(),
             has_output: generates && routing.max_tokens != Some(0),
             strip_usage: edited.strip_usage,
+            may_force_usage: outputs.may_force_usage,
             needs_whole: generates && !self.fleet.is_training,
+            doubtful_reasons: doubtful_reasons(worker, endpoint, is_streamed, &self.request.body),
         }
     }
 

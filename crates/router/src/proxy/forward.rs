@@ -165,6 +165,12 @@ impl StartedResponse {
         Ok(())
     }
 
+    /// Ends a [doubt](ResponseReader::is_in_doubt) about the first bytes.
+    pub(crate) fn settle(&mut self, is_aborted: bool) {
+        self.first = self.reader.settle(std::mem::take(&mut self.first), is_aborted);
+        self.take_error_as_status(self.reader.expected());
+    }
+
     /// Reads the first bytes. Holds a stream back until the first output, so that the request can still be retried.
     async fn read_opening(&mut self, reservation: Option<&Reservation>) -> Result<(), UpstreamError> {
         let mut held = Pieces::default();

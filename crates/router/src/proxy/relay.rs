@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cairn_routing::ExchangeEnd;
 use hyper::body::{Body, Frame, SizeHint};
 
+use crate::fleet::hidden_aborts::AbortCheck;
 use crate::output::model_name::ModelName;
 use crate::pipeline::track::response::TrackedResponse;
 use crate::proxy::continuation::{Continuation, Stream};
@@ -20,7 +21,7 @@ pub(crate) struct RelayError(#[source] pub(super) Option<EngineBodyError>);
 
 /// A response body that is being relayed.
 pub(crate) struct Relay {
-    /// The first bytes, which `tracked` has read.
+    /// Bytes that `tracked` has read: the first ones, or those of a doubtful end.
     pub first: Bytes,
     /// The rest; `None` after the end.
     pub upstream: Option<EngineBody>,
@@ -30,6 +31,8 @@ pub(crate) struct Relay {
     pub tracked: TrackedResponse,
     /// `None` unless another engine may continue the stream, or does.
     pub continuation: Option<Continuation>,
+    /// `None` unless the response's end may hide an abort.
+    pub abort_check: Option<Box<AbortCheck>>,
     /// `None` unless the client has requested an alias.
     pub alias: Option<ModelName>,
 }
@@ -54,6 +57,12 @@ impl Relay {
     /// The next bytes for the client, which may be empty; `None` after the end.
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, RelayError>>> {
         if !self.first.is_empty() {
+            if let Some(check) = &mut self.abort_check
+                && self.tracked.is_in_doubt()
+            {
+                let is_aborted = ready!(check.poll(cx));
+                self.first = self.tracked.settle(std::mem::take(&mut self.first), is_aborted);
+            }
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.first))));
         }
         let Some(upstream) = &mut self.upstream else {
@@ -64,6 +73,10 @@ impl Relay {
             Poll::Ready(Some(Ok(frame))) => {
                 let data = frame.into_data().map(|data| self.tracked.chunk(data));
                 let data = data.unwrap_or_default();
+                if self.abort_check.is_some() && self.tracked.is_in_doubt() {
+                    self.first = data;
+                    return Poll::Ready(Some(Ok(Bytes::new())));
+                }
                 return Poll::Ready(Some(Ok(match self.continuation {
                     None => data,
                     Some(_) => self.stream().pass(data),

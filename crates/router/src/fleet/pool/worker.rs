@@ -154,14 +154,9 @@ impl Worker {
     /// Whether requests to an endpoint reach this rank. Older releases may ignore the rank's header at `/v1/responses`,
     /// so any rank of the engine may serve such requests.
     pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
-        let version = || {
-            let settings = self.engine.settings()?;
-            let mut numbers = settings.version.as_ref()?.split('.').map(str::parse::<u32>);
-            numbers.next()?.ok().zip(numbers.next()?.ok())
-        };
         let is_ignored = || {
             let since = self.dialect().accepts.rank_at_responses_since;
-            endpoint.api().rank == Rank::HeaderInNewerReleases && since.is_some() && version() < since
+            endpoint.api().rank == Rank::HeaderInNewerReleases && since.is_some() && self.engine.release() < since
         };
         self.spec.ranks < 2 || (!is_ignored() && self.rank_header().is_some())
     }

@@ -19,8 +19,8 @@ pub(in crate::output) struct StreamEnd {
     /// Whether the stream has named a reason to have no output.
     may_lack_token: bool,
     choice_ends: ChoiceEnds,
-    /// The request's number of prompts, and of choices for all prompts together.
-    pub prompts: u32,
+    /// The number of choices that the server must send, and that the request asks for.
+    pub choices_min: u32,
     pub choices: u32,
     /// Whether a stream of chunks is whole without `[DONE]`, once each choice has its finish reason.
     pub may_lack_done: bool,
@@ -51,14 +51,19 @@ impl StreamEnd {
         }
     }
 
+    /// Whether an event so far may have named why the response or one of its choices ends.
+    pub(in crate::output) fn may_have_reason(&self, format: StreamFormat) -> bool {
+        !format.has_named_events() || self.has_last_event || self.has_stop_reason.is_some()
+    }
+
     /// Whether the last event, which was just read, has come before the response was complete.
     pub(super) fn is_early(&self, format: StreamFormat, stage: Stage, usage: Option<Usage>) -> bool {
         let tokens = usage.and_then(|usage| usage.completion_tokens);
         match format {
-            // vLLM sends nothing for a choice that it aborts before the first token. Some servers ignore `n`, so only the prompts count.
+            // vLLM sends nothing for a choice that it aborts before the first token.
             StreamFormat::Chunks => {
                 let has_only_hidden_tokens = stage < Stage::Output && tokens > Some(0);
-                self.needs_token && !has_only_hidden_tokens && self.choice_ends.lack_one(self.prompts)
+                self.needs_token && !has_only_hidden_tokens && self.choice_ends.lack_one(self.choices_min)
             }
             // After an abort, vLLM has no stop reason. Even a model that stops at once generates a token.
             StreamFormat::Responses | StreamFormat::Messages => {

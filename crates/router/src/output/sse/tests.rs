@@ -192,7 +192,7 @@ fn choice_without_output_and_finish_reason_is_an_abort() {
     let token = |index| chunk(index, "a", None);
     let stop = |index| chunk(index, "", Some("stop"));
     let usage = |tokens: u32| format!("data: {{\"choices\":[],\"usage\":{{\"completion_tokens\":{tokens}}}}}\n\n");
-    for (prompts, choices, events, is_aborted) in [
+    for (choices_min, choices, events, is_aborted) in [
         (1, 1, vec![role(0), usage(0)], true),
         (1, 1, vec![], true),
         (1, 2, vec![role(0), role(1), token(0), stop(0), usage(2)], true),
@@ -208,7 +208,7 @@ fn choice_without_output_and_finish_reason_is_an_abort() {
         let mut reader = SseReader::new(StreamFormat::Chunks, false);
         reader.needs_whole = true;
         reader.end.needs_token = true;
-        reader.end.prompts = prompts;
+        reader.end.choices_min = choices_min;
         reader.end.choices = choices;
 
         let out = reader.push(format!("{}data: [DONE]\n\n", events.concat()).into());
@@ -242,6 +242,24 @@ fn usage_event_of_an_engine_that_always_reports_usage_stays() {
     );
     for chunk_size in [1, 20, text.len()] {
         assert_eq!(run(text, chunk_size, true).0, text);
+    }
+}
+
+#[test]
+fn usage_event_that_the_option_has_caused_is_removed() {
+    // Ollama writes zeros into each chunk of a completion.
+    for (tokens, may_force_usage) in [(0, true), (0, false), (7, false)] {
+        let usage = |tokens| format!("\"usage\":{{\"prompt_tokens\":{tokens},\"completion_tokens\":{tokens}}}");
+        let chunk = format!("data: {{\"choices\":[{{\"text\":\"a\"}}],{}}}\n\n", usage(tokens));
+        let text = format!(
+            "{chunk}{chunk}data: {{\"choices\":[],{}}}\n\ndata: [DONE]\n\n",
+            usage(9)
+        );
+        let mut reader = SseReader::new(StreamFormat::Chunks, true);
+        reader.may_force_usage = may_force_usage;
+
+        assert_eq!(reader.push(text.into()), format!("{chunk}{chunk}data: [DONE]\n\n"));
+        assert_eq!(reader.usage.unwrap().completion_tokens, Some(9));
     }
 }
 

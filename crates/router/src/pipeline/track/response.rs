@@ -167,6 +167,16 @@ impl TrackedResponse {
         self.reader.is_unfinished()
     }
 
+    /// See [`ResponseReader::is_in_doubt`].
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.reader.is_in_doubt()
+    }
+
+    /// See [`ResponseReader::settle`].
+    pub(crate) fn settle(&mut self, held: Bytes, is_aborted: bool) -> Bytes {
+        self.reader.settle(held, is_aborted)
+    }
+
     /// Whether a stream has had output of the model.
     pub(crate) fn has_output(&self) -> bool {
         self.reader.stage() == Stage::Output

@@ -15,7 +15,8 @@ use crate::pipeline::choose::reservation::{Movable, Reservation};
 use crate::runtime::timers::{CoarseTimers, Timer};
 
 const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);
-/// A request stays on a paused engine for at least this time. A pause of a whole pool shows only after a round of checks.
+/// A request stays on a paused engine for at least this time, also after the engine's last progress. A pause of a whole pool
+/// shows only after a round of checks.
 const PAUSE_GRACE: Duration = Duration::from_secs(3);
 
 /// The watch over one attempt.
@@ -33,7 +34,7 @@ pub(crate) struct Watch {
     engines: [Option<(WorkerId, Arc<Engine>)>; 2],
     /// How long a request waits for a paused or sleeping engine; `None` if a trainer decides that.
     pause_max: Option<Duration>,
-    /// Since when an engine has been paused or asleep without sending output.
+    /// Since when an engine has been paused or asleep.
     paused_since: Option<Instant>,
     /// Number of the response's parts at the last look.
     parts: u64,
@@ -111,14 +112,21 @@ impl Watch {
             |id| reservation.prefilled().is_none() || self.engines[1].as_ref().is_some_and(|(last, _)| *last == id);
         let mut engines = self.engines.iter().flatten();
         let asleep = engines.find(|(id, engine)| engine.is_asleep() && is_needed(*id));
-        let (Some(&(worker, _)), false) = (asleep, has_output) else {
+        let Some(&(worker, ref engine)) = asleep else {
             self.paused_since = None;
             return None;
         };
+        if has_output {
+            engine.pause.note_output();
+        }
 
-        let waited = self.paused_since.get_or_insert_with(Instant::now).elapsed();
+        // In a graceful pause, the engine finishes its running requests. Only a stream shows that it isn't one of them.
+        let since = *self.paused_since.get_or_insert_with(Instant::now);
+        let idle = engine.pause.progressed().map_or(since, |at| at.max(since)).elapsed();
+        let seems_queued = movable.is_some_and(|(request, _)| request.streamed) && engine.pause.has_queue();
+        let waited = if seems_queued { since.elapsed() } else { idle };
         let can_move = || movable.is_some_and(|movable| reservation.has_substitute(worker, movable));
-        (waited >= PAUSE_GRACE && (waited >= pause_max || can_move())).then_some(worker)
+        (waited >= PAUSE_GRACE && (idle >= pause_max.max(PAUSE_GRACE) || can_move())).then_some(worker)
     }
 
     /// Like [`Watch::poll`], for a request that can't move. Has the worker that won't answer.

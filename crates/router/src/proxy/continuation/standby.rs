@@ -307,7 +307,7 @@ async fn send(
     let edited = attempt.edit(&edits)?;
     let to = Recipient {
         headers: &request.head.headers,
-        expected: attempt.expected(&edited),
+        expected: attempt.expected(worker, &edited),
         reservation: Some(&chosen.reservation),
         records: false,
     };

@@ -104,11 +104,12 @@ impl PassedResponse {
         let expected = Expected {
             endpoint,
             is_streamed: passed.parsed.is_some_and(|parsed| parsed.streamed),
-            prompts: routing.map_or(1, |routing| routing.prompts),
+            choices_min: routing.map_or(1, |routing| routing.prompts),
             choices: sequences,
             has_output: generates && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
             strip_usage: passed.strip_usage,
             needs_whole,
+            ..Expected::ANYTHING
         };
 
         let mut reader = ResponseReader::new(expected, head.status, &head.headers);

@@ -130,7 +130,7 @@ async fn run_both(
     let prefill_span = tracing::info_span!("prefill", otel.kind = "client", worker = prefill.name());
     let decode_span = DecodeSpan::begin(decode);
     let to_router = recipient(attempt, Expected::ANYTHING, reservation);
-    let to_client = recipient(attempt, attempt.expected(&for_decode), reservation);
+    let to_client = recipient(attempt, attempt.expected(decode, &for_decode), reservation);
     let mut prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
     let mut decode_request = attempt.engine_request(decode, &decode_span.span, for_decode.body);
     prefill_request.set.extend(headers.clone());

@@ -266,7 +266,7 @@ async fn run_decode(
     let mut edits = attempt.edits(decode);
     edits.kv_transfer_params = blocks.map(|blocks| blocks.params().to_owned());
     let edited = attempt.edit(&edits)?;
-    let mut to = recipient(attempt, attempt.expected(&edited), reservation);
+    let mut to = recipient(attempt, attempt.expected(decode, &edited), reservation);
     to.records = attempt.asks_for_ids(decode);
     let request = attempt.engine_request(decode, &span.span, edited.body);
     let filter = without_params(decode, attempt);
