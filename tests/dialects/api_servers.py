@@ -1,9 +1,11 @@
 """Runs the API servers of one engine release, without schedulers and models. It runs in the engine's environment.
 
-usage: api_servers.py FAMILY SERVERS
+usage: api_servers.py FRONT_END SERVERS
 
+FRONT_END is `vllm`, `vllm_rust`, `sglang` or `sglang_rust`.
 SERVERS is JSON: for each server, `[file of arrivals, arguments, variables]`. A server converts and tokenizes a request with the engine's
 own code. What would then go to the scheduler becomes a line in the file, and the client gets status 400.
+A Rust front end can't be interrupted there, so its client gets one token.
 """
 
 import gc
@@ -28,10 +30,10 @@ class Arrivals:
             print(json.dumps({"max_tokens": max_tokens, "ids": list(ids), "salt": salt, "priority": priority}), file=file)
 
 
-def main(family: str, servers: str) -> None:
+def main(front_end: str, servers: str) -> None:
     # Imports take most of the time, so the servers share them.
     gc.disable()
-    server = importlib.import_module(f"{family}_api_server")
+    server = importlib.import_module(f"{front_end}_api_server")
     gc.freeze()
     for arrivals, arguments, variables in json.loads(servers):
         if os.fork() == 0:

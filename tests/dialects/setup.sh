@@ -24,5 +24,15 @@ grep -v '^#' "$here/releases.txt" | while read -ra row; do
         [ ${#missing[@]} = 0 ] || "$uv" pip install -q --python "$python" --no-deps --target "$target" "${missing[@]}"
         echo "${missing[*]}" > "$target/ready"
     fi
+    # Only vLLM's build for GPUs has the Rust front end.
+    if [[ ${row[0]} == vllm==* ]] && [ ! -x "$target/vllm-rs" ]; then
+        if [ -x "$target/vllm/vllm-rs" ]; then
+            ln -s vllm/vllm-rs "$target/vllm-rs"
+        else
+            "$uv" pip install -q --python "$python" --no-deps --target "$target/whole" "${row[0]}"
+            mv "$target/whole/vllm/vllm-rs" "$target/vllm-rs"
+            rm -rf "$target/whole"
+        fi
+    fi
     echo "${row[0]/==/ } is installed in $target"
 done

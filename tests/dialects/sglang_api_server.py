@@ -1,5 +1,6 @@
 """SGLang's HTTP server and tokenizer manager, without a scheduler and a detokenizer."""
 
+import contextlib
 import importlib
 import importlib.machinery
 import os
@@ -59,7 +60,14 @@ def serve(arrivals: Arrivals) -> None:
     async def send(manager: Any, request: Any) -> None:
         # On a busy machine, routers ask /health_generate. It waits for any output of the scheduler.
         manager.last_receive_tstamp = time.time()
-        arrivals.add(request.sampling_params.max_new_tokens, request.input_ids, request.cache_salt, request.priority)
+        # A request for embeddings has no salt.
+        arrivals.add(request.sampling_params.max_new_tokens, request.input_ids, getattr(request, "cache_salt", None), request.priority)
+        raise ValueError(NO_MODEL)
+
+    async def send_batch(manager: Any, requests: list[Any]) -> None:
+        for request in requests:
+            with contextlib.suppress(ValueError):
+                await send(manager, request)
         raise ValueError(NO_MODEL)
 
     scheduler = {"max_req_len": LONGEST_PROMPT, "max_req_input_len": LONGEST_PROMPT, "max_total_num_tokens": LONGEST_PROMPT}
@@ -67,6 +75,7 @@ def serve(arrivals: Arrivals) -> None:
     Engine._launch_detokenizer_subprocesses = lambda *_, **__: ([], [])
     Engine._set_startup_time = lambda *_: None
     TokenizerManager._send_one_request = send
+    TokenizerManager._send_batch_request = send_batch
     TokenizerManager.get_internal_state = AsyncMock(return_value=[{}])
     runpy.run_module("sglang.launch_server", run_name="__main__")
 

@@ -16,15 +16,12 @@ import pytest
 import testkit
 from generated_bodies import PIXELS, Generator
 from model_folders import write_text_model, write_vision_model
-from processes import MODEL, START_SECONDS, VLLM_DIR, Process, call, call_json, free_ports, wait_until, operators
+from processes import MODEL, VLLM_DIR, Process, call, call_json, free_ports, wait_until, operators
+from releases import RELEASES, running
 from testbed import Testbed
 
 pytestmark = pytest.mark.soak
 
-HERE = Path(__file__).parent
-RELEASES = [row.split()[0].replace("==", "-") for row in (HERE / "releases.txt").read_text().splitlines() if not row.startswith("#")]
-RELEASES_DIR = Path(os.environ.get("CAIRN_DIALECTS_DIR") or testkit.CACHE / "dialects")
-SGLANG_DIR = Path(os.environ.get("CAIRN_SGLANG_DIR") or testkit.CACHE / "sglang")
 MODELS = {"text": write_text_model, "vision": write_vision_model}
 APIS = {"chat": ("/v1/chat/completions", "max_tokens"), "messages": ("/v1/messages", "max_tokens")}
 APIS["responses"] = ("/v1/responses", "max_output_tokens")
@@ -89,6 +86,9 @@ class Server:
         """Only one of the servers has the variable."""
         return {HEADER_VARIABLE: "1"} if self.model == "vision" else {}
 
+    def write_model(self):
+        MODELS[self.model](VLLM_DIR / "model", self.folder)
+
     def arguments(self):
         flags = f"{self.family.flags} {self.family.flags_of_model[self.model]} --served-model-name {MODEL} --host 127.0.0.1"
         return [flag.format(folder=self.folder) for flag in flags.split()] + ["--port", str(self.port)]
@@ -97,33 +97,9 @@ class Server:
 @contextlib.contextmanager
 def running_servers(release, directory):
     """A release's server for each model."""
-    if not (RELEASES_DIR / release / "ready").exists():
-        pytest.skip(f"no {release} in {RELEASES_DIR}: run tests/dialects/setup.sh")
     servers = {model: Server(release, model, directory / model, *free_ports(1)) for model in MODELS}
-    for server in servers.values():
-        MODELS[server.model](VLLM_DIR / "model", server.folder)
-        server.arrivals.touch()
-    folders = [RELEASES_DIR / release, testkit.ROOT / "tests/real", testkit.ROOT / "crates/bench/src/live/paced"]
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {
-        "PYTHONPATH": os.pathsep.join(map(str, folders)),
-        "PYTHONPYCACHEPREFIX": str(RELEASES_DIR / "bytecode"),
-        "LD_LIBRARY_PATH": str(VLLM_DIR / "stubs"),
-        "OMP_NUM_THREADS": "1",
-        "VLLM_TARGET_DEVICE": "cpu",
-        "VLLM_NO_USAGE_STATS": "1",
-        "VLLM_HOST_IP": "127.0.0.1",
-        "VLLM_CACHE_ROOT": str(RELEASES_DIR / release / "cache"),
-    }
-    described = json.dumps([[str(server.arrivals), server.arguments(), server.variables] for server in servers.values()])
-    command = [SGLANG_DIR / "venv/bin/python", HERE / "api_servers.py", release.partition("-")[0], described]
-    process = Process("servers", command, directory, environment)
-    try:
-        for server in servers.values():
-            wait_until(release, lambda url=server.url: not process.alive() or call(url + "/v1/models", timeout=5)[0] == 200, START_SECONDS)
-            assert process.alive(), process.tail(40)
+    with running(release, release.partition("-")[0], list(servers.values()), directory):
         yield servers
-    finally:
-        process.kill()
 
 
 def start_router(server, name, tokenizer, state, ignored_salt="accept"):

@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import runpy
+import sys
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -19,13 +20,15 @@ for module in "vllm.entrypoints.launchers.api_server.entry", "vllm.v1.engine.asy
 
 def serve(arrivals: Arrivals) -> None:
     async def add_request(request: Any) -> None:
-        arrivals.add(request.sampling_params.max_tokens, request.prompt_token_ids, request.cache_salt, request.priority)
+        limit = request.sampling_params.max_tokens if request.sampling_params else 0
+        arrivals.add(limit, request.prompt_token_ids, request.cache_salt, request.priority)
         raise VLLMValidationError(NO_MODEL)
 
+    task = sys.argv[sys.argv.index("--convert") + 1] if "--convert" in sys.argv else "generate"
     core = AsyncMock(
         add_request_async=add_request,
         get_output_async=asyncio.Event().wait,
-        get_supported_tasks_async=AsyncMock(return_value=("generate",)),
+        get_supported_tasks_async=AsyncMock(return_value=(task,)),
         engine_ranks_managed=[0],
         engine_status={"status": "healthy"},
         resources=SimpleNamespace(engine_dead=False),
