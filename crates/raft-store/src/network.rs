@@ -1,5 +1,7 @@
 //! openraft's network layer over a [`PeerTransport`].
 
+mod peer_log;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
@@ -14,6 +16,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotRespon
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 
+use self::peer_log::{PeerLog, Span};
 use crate::codec::CodecError;
 use crate::consensus::Contact;
 use crate::types::{LogId, Peer, TypeConfig, Vote};
@@ -101,7 +104,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             contact: self.contact.clone(),
             transfers: self.transfers.clone(),
             pending: Mutex::default(),
-            stored: None,
+            peer_log: PeerLog::default(),
         }
     }
 }
@@ -109,16 +112,16 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// An append request whose reply hasn't arrived.
 struct PendingAppend {
     reply: PeerFuture,
-    /// Last entry of the request; `None` for a heartbeat.
-    last: Option<LogId>,
+    span: Span,
     sent: Instant,
 }
 
 /// A connection to one peer, for one term of this node as leader.
 ///
-/// openraft drops an append request that takes longer than a heartbeat interval, and sends the entries again together
-/// with new entries. A peer whose disk is slower than that would never acknowledge anything. The connection therefore
-/// waits for the dropped request at the next call, and reports the entries that the peer has stored.
+/// openraft drops an append request that takes longer than a heartbeat interval, and sends the entries again. On a slow
+/// disk or link, every reply to entries comes that late. openraft also searches for the end of the peer's log with full
+/// requests. The connection therefore waits for a dropped request at the next call, and learns from every reply. It sends
+/// entries only if the peer lacks them and can append them. Requests without entries find that out, and are quick.
 pub(crate) struct Connection {
     transport: Arc<dyn PeerTransport>,
     cluster: u64,
@@ -128,11 +131,27 @@ pub(crate) struct Connection {
     contact: Arc<Contact>,
     transfers: Arc<Transfers>,
     pending: Mutex<Option<PendingAppend>>,
-    /// Last entry that the peer has stored, from a reply that came too late for its call.
-    stored: Option<LogId>,
+    peer_log: PeerLog,
 }
 
 type RpcError = RPCError<u64, Peer, RaftError<u64>>;
+
+fn span_of(request: &AppendEntriesRequest<TypeConfig>) -> Span {
+    Span {
+        prev: request.prev_log_id,
+        last: request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
+    }
+}
+
+/// A request without entries, whose reply says whether the peer has `entry`.
+fn query(entry: Option<LogId>, request: &AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
+    AppendEntriesRequest {
+        vote: request.vote,
+        prev_log_id: entry,
+        leader_commit: request.leader_commit,
+        entries: Vec::new(),
+    }
+}
 
 fn rpc_failed(error: &TransportError) -> RpcError {
     RPCError::Unreachable(Unreachable::new(error))
@@ -162,49 +181,26 @@ impl Connection {
         let payload = wire::put_append(self.envelope().open(), request);
         *self.pending.get_mut() = Some(PendingAppend {
             reply: self.transport.append(&self.peer, payload, timeout),
-            last: request.entries.last().map(|entry| entry.log_id),
+            span: span_of(request),
             sent: Instant::now(),
         });
-        match self.pending_reply().await {
-            Some((_, Ok(reply))) => wire::append_reply(reply).map_err(|error| not_readable(&error)),
-            Some((_, Err(error))) => Err(rpc_failed(&error)),
-            None => Err(rpc_failed(&TransportError::Unreachable("no reply".to_owned()))),
-        }
+        let reply = self.pending_reply().await;
+        reply.unwrap_or_else(|| Err(rpc_failed(&TransportError::Unreachable("no reply".to_owned()))))
     }
 
-    /// Waits for the reply to the pending request, if any, and returns the reply with the request's last entry.
-    async fn pending_reply(&mut self) -> Option<(Option<LogId>, Result<Bytes, TransportError>)> {
+    /// Waits for the reply to the pending request, if there is one, and learns from it.
+    async fn pending_reply(&mut self) -> Option<Result<AppendEntriesResponse<u64>, RpcError>> {
         let pending = self.pending.get_mut();
         let request = pending.as_mut()?;
         let reply = (&mut request.reply).await;
-        let last = request.last;
+        let span = request.span;
         *pending = None;
-        Some((last, reply))
+
+        let reply = reply.map_err(|error| rpc_failed(&error));
+        let reply = reply.and_then(|bytes| wire::append_reply(bytes).map_err(|error| not_readable(&error)));
+        Some(reply.inspect(|reply| self.peer_log.record(span, reply)))
     }
 
-    /// Waits for a request that an earlier call dropped, and notes which entries the peer has stored.
-    async fn finish_dropped_append(&mut self) {
-        if self
-            .pending
-            .get_mut()
-            .as_ref()
-            .is_some_and(|request| request.sent.elapsed() > REPLY_TIMEOUT)
-        {
-            *self.pending.get_mut() = None;
-        }
-        if let Some((last, Ok(reply))) = self.pending_reply().await {
-            let stored = match wire::append_reply(reply) {
-                Ok(AppendEntriesResponse::Success) => last,
-                Ok(AppendEntriesResponse::PartialSuccess(last)) => last,
-                // The next request gets the same reply, in time.
-                Ok(AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_)) | Err(_) => None,
-            };
-            self.stored = self.stored.max(stored);
-        }
-    }
-}
-
-impl Connection {
     /// Returns once a transfer of `bytes` makes no progress for too long. After the last chunk, the peer loads the snapshot.
     async fn stall(&self, bytes: u64) -> TransportError {
         let loading = Duration::from_secs(bytes / LOADED_BYTES_PER_S);
@@ -224,28 +220,37 @@ impl RaftNetwork<TypeConfig> for Connection {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        self.finish_dropped_append().await;
-        let last = request.entries.last().map(|entry| entry.log_id);
-        if let Some(stored) = self
-            .stored
-            .filter(|stored| Some(*stored) > request.prev_log_id && Some(*stored) <= last)
-        {
-            // openraft counts a reply as a sign of life from the moment of this call, so the late reply itself can't be
-            // returned. A request without entries gets a fresh reply, and the peer needs no disk access.
-            let confirm = AppendEntriesRequest {
-                vote: request.vote,
-                prev_log_id: Some(stored),
-                leader_commit: request.leader_commit,
-                entries: Vec::new(),
-            };
-            match self.send_append(&confirm, option.hard_ttl()).await? {
-                AppendEntriesResponse::Success if Some(stored) == last => return Ok(AppendEntriesResponse::Success),
-                AppendEntriesResponse::Success => return Ok(AppendEntriesResponse::PartialSuccess(Some(stored))),
-                AppendEntriesResponse::HigherVote(vote) => return Ok(AppendEntriesResponse::HigherVote(vote)),
-                AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => self.stored = None,
+        let pending = self.pending.get_mut();
+        pending.take_if(|dropped| dropped.sent.elapsed() > REPLY_TIMEOUT);
+        // openraft counts any other reply as a sign of life from the moment of this call, so those must be fresh.
+        if let Some(Ok(deposed @ AppendEntriesResponse::HigherVote(_))) = self.pending_reply().await {
+            return Ok(deposed);
+        }
+
+        let timeout = option.hard_ttl();
+        if request.entries.is_empty() {
+            return self.send_append(&request, timeout).await;
+        }
+
+        let span = span_of(&request);
+        if !self.peer_log.reaches(span) {
+            match self.send_append(&query(span.prev, &request), timeout).await? {
+                reply @ (AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_)) => return Ok(reply),
+                AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {}
             }
         }
-        self.send_append(&request, option.hard_ttl()).await
+
+        while let entry @ Some(_) = self.peer_log.may_have(&request.entries) {
+            match self.send_append(&query(entry, &request), timeout).await? {
+                // openraft calls again with the rest.
+                AppendEntriesResponse::Success if entry < span.last => {
+                    return Ok(AppendEntriesResponse::PartialSuccess(entry));
+                }
+                reply @ (AppendEntriesResponse::Success | AppendEntriesResponse::HigherVote(_)) => return Ok(reply),
+                AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => {}
+            }
+        }
+        self.send_append(&request, timeout).await
     }
 
     async fn vote(&mut self, request: VoteRequest<u64>, option: RPCOption) -> Result<VoteResponse<u64>, RpcError> {

@@ -1,6 +1,7 @@
 //! Replication, elections and snapshot transfers between members, with slow disks and broken connections.
 
 mod elections;
+mod slow_links;
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;

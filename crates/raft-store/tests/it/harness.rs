@@ -15,6 +15,7 @@ use cairn_raft_store::{
 };
 use cairn_testkit::eventually;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Heartbeat interval, which is also the time that openraft gives an append request.
 pub const HEARTBEAT: Duration = Duration::from_millis(50);
@@ -39,6 +40,48 @@ pub struct Network {
     pub broken_snapshots: AtomicU64,
     /// Ids of members that can't send or receive anything.
     pub cut_off: Mutex<BTreeSet<u64>>,
+    /// The links of limited bandwidth, by the address to which they lead.
+    slow_links: Mutex<BTreeMap<String, SlowLink>>,
+}
+
+/// A link that carries one message after the other.
+struct SlowLink {
+    bytes_per_s: f64,
+    /// Time from the end of a message to its reply.
+    round_trip: Duration,
+    busy_until: Instant,
+    carried: usize,
+}
+
+impl Network {
+    /// Limits the link to a member, and counts its bytes from 0.
+    pub fn limit(&self, id: u64, bytes_per_s: f64, round_trip: Duration) {
+        let link = SlowLink {
+            bytes_per_s,
+            round_trip,
+            busy_until: Instant::now(),
+            carried: 0,
+        };
+        self.slow_links.lock().insert(Group::peer(id).address, link);
+    }
+
+    /// The bytes that were sent over the limited link to a member.
+    pub fn carried(&self, id: u64) -> usize {
+        self.slow_links.lock()[&Group::peer(id).address].carried
+    }
+
+    /// Waits until a message has passed the link. The link stays busy even if the sender gives up.
+    async fn carry(&self, peer: &Peer, bytes: usize) {
+        let arrival = self.slow_links.lock().get_mut(&peer.address).map(|link| {
+            let takes = Duration::from_secs_f64(bytes as f64 / link.bytes_per_s);
+            link.busy_until = link.busy_until.max(Instant::now()) + takes;
+            link.carried += bytes;
+            link.busy_until + link.round_trip
+        });
+        if let Some(arrival) = arrival {
+            tokio::time::sleep_until(arrival).await;
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -68,6 +111,8 @@ impl PeerTransport for Link {
         let (link, peer) = (self.clone(), peer.clone());
         Box::pin(async move {
             let has_entries = payload.len() > HEARTBEAT_BYTES_MAX;
+            link.member(&peer)?;
+            link.network.carry(&peer, payload.len()).await;
             let reply = link.member(&peer)?.receive_append(payload).await.map_err(failed)?;
             if has_entries {
                 let delay = link.network.store_delay_ms.load(Ordering::Relaxed);
@@ -97,7 +142,15 @@ impl PeerTransport for Link {
         Box::pin(async move {
             let member = link.member(&peer)?;
             if !link.network.break_snapshots.load(Ordering::Relaxed) {
-                return member.receive_snapshot(chunks).await.map_err(failed);
+                let (sender, receiver) = tokio::sync::mpsc::channel(1);
+                tokio::spawn(async move {
+                    while let Some(chunk) = chunks.recv().await {
+                        link.network.carry(&peer, chunk.as_ref().map_or(0, Bytes::len)).await;
+                        // A receiver that has failed reports that itself.
+                        let _ = sender.send(chunk).await;
+                    }
+                });
+                return member.receive_snapshot(receiver).await.map_err(failed);
             }
             let (sender, receiver) = tokio::sync::mpsc::channel(1);
             let header = chunks.recv().await.ok_or_else(|| failed("no header"))?;
@@ -129,6 +182,8 @@ pub struct Group {
     pub disk: DiskLimits,
     /// The election timeout of a member, by its id.
     pub election: fn(u64) -> Duration,
+    /// The entries after which a member takes a snapshot.
+    pub snapshot_after_entries: u64,
     pub dir: tempfile::TempDir,
 }
 
@@ -141,6 +196,7 @@ impl Group {
                 quota_bytes: None,
             },
             election: |_| HEARTBEAT * 20,
+            snapshot_after_entries: 20,
             dir: tempfile::tempdir().unwrap(),
         }
     }
@@ -164,7 +220,7 @@ impl Group {
             disk: self.disk,
             full_disk_retry: Duration::from_millis(200),
             retention: Retention {
-                snapshot_after_entries: 20,
+                snapshot_after_entries: self.snapshot_after_entries,
                 keep_log_for: Duration::ZERO,
                 check_every: Duration::from_millis(20),
                 retry_after: Duration::from_millis(500),
