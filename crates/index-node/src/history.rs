@@ -7,6 +7,7 @@ use cairn_proto::{v1, with_author};
 use tonic::{Code, Request, Status};
 
 use crate::node::Node;
+use crate::peers::forwarding_failed;
 
 /// Routers that report the same change within this time report one change.
 const SAME_CHANGE_MS: u64 = 10_000;
@@ -118,7 +119,8 @@ impl Node {
                 detail: change.detail.clone(),
             });
             let mut client = self.peers.configure(&self.peers.address_of(&member.peer))?;
-            result = client.record(with_author(request, &change.author)).await.map(drop);
+            let recorded = client.record(with_author(request, &change.author)).await;
+            result = recorded.map(drop).map_err(forwarding_failed);
         }
         result
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::cause_of;
 use cairn_net::security::{AuthChannel, Credentials, SecurityError};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
@@ -147,6 +148,17 @@ pub(crate) fn forwarded<T>(message: T) -> Request<T> {
 pub(crate) fn forwarded_change<T>(request: Request<T>) -> Request<T> {
     let author = cairn_proto::author_of(&request);
     cairn_proto::with_author(forwarded(request.into_inner()), &author)
+}
+
+/// The status for the caller of a forwarded call that has failed.
+///
+/// A broken connection has codes such as UNKNOWN. Passed on, they would look like the leader's rejection, and the caller
+/// wouldn't retry. Only such a status has a source.
+pub(crate) fn forwarding_failed(status: Status) -> Status {
+    if std::error::Error::source(&status).is_none() {
+        return status;
+    }
+    Status::unavailable(format!("the connection to the leader failed: {}", cause_of(&status)))
 }
 
 fn failed(status: &Status) -> TransportError {

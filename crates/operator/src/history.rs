@@ -51,7 +51,7 @@ pub(crate) fn time(at_ms: u64) -> String {
 }
 
 fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
-    let (version, Content { settings, .. }) = block_on(Content::fetch(&args.access, number))?;
+    let (version, Content { settings, .. }) = block_on(Content::fetch(&args.access.through_elections(), number))?;
     let version = version.context("the cluster has no configuration yet; `cairn apply FILE` stores one")?;
     if args.json {
         let page = json!({"version": version.number, "author": version.author, "time": time(version.at_ms),
@@ -65,7 +65,8 @@ fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
 }
 
 fn list(args: &HistoryArgs) -> anyhow::Result<()> {
-    let call = (args.access).call_of_level_3(|mut admin| async move { admin.history(HistoryRequest {}).await });
+    let index = args.access.through_elections();
+    let call = index.call_of_level_3(|mut admin| async move { admin.history(HistoryRequest {}).await });
     let changes = block_on(call)?.changes;
     if args.json {
         let one = |change: &Change| {

@@ -164,10 +164,10 @@ impl IndexAccess {
     }
 
     /// The same index, with calls that outlast an election. They must be safe to repeat.
-    pub fn through_elections(self) -> Self {
+    pub fn through_elections(&self) -> Self {
         Self {
             patience: ELECTION_TIME,
-            ..self
+            ..self.clone()
         }
     }
 

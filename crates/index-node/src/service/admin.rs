@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 use super::{Service, unknown_pool};
 use crate::history::{change, log};
 use crate::node::Target;
-use crate::peers::{FORWARDED, forwarded, forwarded_change};
+use crate::peers::{FORWARDED, forwarded, forwarded_change, forwarding_failed};
 
 /// A node has heard of all routers this long after its start.
 const ROUTERS_HEARD_AFTER: Duration = Duration::from_millis(3_500);
@@ -100,7 +100,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .history(forwarded(request.into_inner()))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         self.node.catch_up(None).await?;
         Ok(Response::new(v1::HistoryReply {
@@ -118,7 +119,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .configuration(forwarded(request.into_inner()))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         self.node.catch_up(None).await?;
         self.version(request.get_ref().version).map(Response::new)
@@ -131,7 +133,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .routers(forwarded(request.into_inner()))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         tokio::time::sleep_until((self.node.started + ROUTERS_HEARD_AFTER).into()).await;
         let routers = self.node.loads.routers();
@@ -140,7 +143,13 @@ impl v1::admin_server::Admin for Service {
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> Result<Response<v1::DrainReply>, Status> {
         if let Target::Leader(address) = self.node.target("drain", &request).await? {
-            return self.node.peers.admin(&address)?.drain(forwarded_change(request)).await;
+            return self
+                .node
+                .peers
+                .admin(&address)?
+                .drain(forwarded_change(request))
+                .await
+                .map_err(forwarding_failed);
         }
         let author = author_of(&request);
         self.change_drains(&author, request.into_inner())
@@ -155,7 +164,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .set_policy(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let v1::SetPolicyRequest { pool, policy } = request.get_ref().clone();
         for (field, value) in [("pool", &pool), ("policy", &policy)] {
@@ -187,7 +197,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .add_member(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let v1::AddMemberRequest { id, address } = request.get_ref();
         let reply = self.add(*id, address).await?;
@@ -206,7 +217,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .remove_member(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let id = request.get_ref().id;
         let reply = self.remove(id).await?;
@@ -225,7 +237,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .replace_member(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let v1::ReplaceMemberRequest {
             old_id,
@@ -249,7 +262,8 @@ impl v1::admin_server::Admin for Service {
                 .peers
                 .admin(&address)?
                 .update_member(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let v1::UpdateMemberRequest { id, address } = request.get_ref();
         let reply = self.update(*id, address).await?;

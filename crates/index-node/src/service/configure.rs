@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 use super::Service;
 use crate::history::change;
 use crate::node::Target;
-use crate::peers::forwarded_change;
+use crate::peers::{forwarded_change, forwarding_failed};
 
 /// Size of the part of a version that goes into one log entry.
 const PART_BYTES: usize = 192 << 10;
@@ -23,7 +23,8 @@ impl v1::configure_server::Configure for Service {
                 .peers
                 .configure(&address)?
                 .apply(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let author = author_of(&request);
         let version = self.store(&author, request.into_inner()).await?;
@@ -37,7 +38,8 @@ impl v1::configure_server::Configure for Service {
                 .peers
                 .configure(&address)?
                 .record(forwarded_change(request))
-                .await;
+                .await
+                .map_err(forwarding_failed);
         }
         let v1::RecordRequest { action, detail } = request.get_ref();
         let change = change(&author_of(&request), action, detail);

@@ -7,7 +7,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::{Replies, Service};
 use crate::leadership::Leadership;
-use crate::peers::forwarded;
+use crate::peers::{forwarded, forwarding_failed};
 
 impl Service {
     /// Forwards a push stream to the leader. Ends the stream with UNAVAILABLE when leadership changes.
@@ -24,7 +24,8 @@ impl Service {
         let mut client = node.peers.ingest(address)?;
         // An error of the agent's stream ends the forwarded stream. The leader then ends the replies.
         let requests = requests.map_while(Result::ok);
-        let replies = client.push(forwarded(requests)).await?.into_inner();
+        let replies = client.push(forwarded(requests)).await;
+        let replies = replies.map_err(forwarding_failed)?.into_inner();
         let leadership = node.leadership.clone();
         let changed = leadership_changed(leadership, initial, node.stopping.clone());
         let stream = forward_replies(replies, changed);
@@ -64,7 +65,7 @@ fn forward_replies(
                 message = replies.message() => match message {
                     Ok(Some(reply)) => Ok(reply),
                     Ok(None) => return,
-                    Err(status) => Err(status),
+                    Err(status) => Err(forwarding_failed(status)),
                 },
                 () = sender.closed() => return,
             };

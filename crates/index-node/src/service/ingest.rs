@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{Replies, Service};
 use crate::metrics::Metrics;
 use crate::node::Target;
-use crate::peers::forwarded;
+use crate::peers::{forwarded, forwarding_failed};
 
 /// How long a registration waits for the first log entry of the cluster, which has the seed.
 const SEED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +23,13 @@ impl v1::ingest_server::Ingest for Service {
         let target = self.node.target("register", &request).await?;
         let message = request.into_inner();
         if let Target::Leader(address) = target {
-            return self.node.peers.ingest(&address)?.register(forwarded(message)).await;
+            return self
+                .node
+                .peers
+                .ingest(&address)?
+                .register(forwarded(message))
+                .await
+                .map_err(forwarding_failed);
         }
         let (spec, resume) = message.try_into()?;
         Ok(Response::new(self.register_local(spec, resume).await?.into()))
@@ -56,7 +62,13 @@ impl v1::ingest_server::Ingest for Service {
         let target = self.node.target("remove", &request).await?;
         let message = request.into_inner();
         if let Target::Leader(address) = target {
-            return self.node.peers.ingest(&address)?.remove(forwarded(message)).await;
+            return self
+                .node
+                .peers
+                .ingest(&address)?
+                .remove(forwarded(message))
+                .await
+                .map_err(forwarding_failed);
         }
         if !message.agent.is_empty() {
             let served = [message.keep_engines, message.keep_leaving].concat();

@@ -8,6 +8,7 @@ use cairn_testkit::{Signal, assert_contains, env_or, eventually};
 
 use crate::agent::{Agent, Push};
 use crate::child::{self, ChildNode};
+use crate::configuration::apply;
 use crate::harness::{Cluster, admin, channel, node_config};
 
 const BLOCKS: u64 = 8;
@@ -331,4 +332,39 @@ async fn new_node_rejects_members_of_another_cluster() {
     let words = node.wait().await.unwrap_err().to_string();
     assert_contains!(words, "cluster \"test\"", "initial_members");
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_that_a_dying_leader_cuts_may_be_repeated() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut nodes = child::three(directory.path()).await;
+    child::agree(&nodes).await;
+    let leader = child::leader(&nodes).await;
+    let follower = nodes[(leader + 1) % 3].address();
+    eventually("the follower forwards", async || apply(&follower, "ann", 0, b"1").await).await;
+
+    nodes[leader].signal(Signal::STOP);
+    let calls = async {
+        let [mut first, mut second] = [(); 2].map(|()| admin(&follower));
+        let mut ingest = v1::ingest_client::IngestClient::new(channel(&follower));
+        let (applied, read, drained, removed) = tokio::join!(
+            apply(&follower, "ann", 1, b"2"),
+            first.configuration(v1::ConfigurationRequest::default()),
+            second.drain(v1::DrainRequest::default()),
+            ingest.remove(v1::RemoveRequest::default()),
+        );
+        [applied.err(), read.err(), drained.err(), removed.err()]
+    };
+    // The calls wait at the leader when it dies.
+    let killing = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        nodes[leader].kill();
+    };
+    let (failures, ()) = tokio::join!(calls, killing);
+    for status in failures.map(Option::unwrap) {
+        assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+    }
+
+    let repeated = eventually("a new leader applies", async || apply(&follower, "ann", 1, b"2").await).await;
+    assert_eq!(repeated, 2);
 }

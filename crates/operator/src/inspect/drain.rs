@@ -119,7 +119,8 @@ async fn change(args: &DrainArgs, target: &Target, before: &StatusReply) -> anyh
         undo: args.undo,
         more_engines: more.to_vec(),
     };
-    let call = args.access.call(|mut admin| {
+    let index = args.access.through_elections();
+    let call = index.call(|mut admin| {
         let request = args.author.request(request.clone());
         async move { admin.drain(request).await }
     });

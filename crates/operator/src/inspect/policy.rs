@@ -106,7 +106,7 @@ pub fn run(mut args: PolicyArgs) -> anyhow::Result<()> {
         pool: args.pool.clone(),
         policy,
     };
-    block_on(args.access.call(|mut admin| {
+    block_on(args.access.through_elections().call(|mut admin| {
         let request = args.author.request(request.clone());
         async move { admin.set_policy(request).await }
     }))?;
