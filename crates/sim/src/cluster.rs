@@ -445,7 +445,13 @@ impl Simulation {
             process.applying = true;
             let generation = process.generation;
             let leads = self.cluster.leader == Some(node);
-            let span = if leads { 1 } else { self.rng.range(100, 30_000) };
+            let applied = process.state.applied().0 as usize;
+            let missing = || self.cluster.log.iter().skip(applied).map(|entry| entry.len()).sum();
+            let span = if leads {
+                1
+            } else {
+                self.transfer_us(missing) + self.rng.range(100, 30_000)
+            };
             self.after(span, Event::NodeApply { node, generation });
         }
     }

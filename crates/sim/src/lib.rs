@@ -5,7 +5,7 @@
 //!
 //! Engines, routers and their requests are those of a [`cairn_fleet::World`], as in replay. This crate adds the control plane: agents run
 //! `cairn-ingest`, and index nodes and the routers' views run `cairn-index`. The simulation models what connects them: an ordered log with leader
-//! changes, a network that delays and loses messages, and processes that crash, hang and restart. [`run`] simulates one plan and reports
+//! changes, a network of limited bandwidth that delays and loses messages, and processes that crash, hang and restart. [`run`] simulates one plan and reports
 //! the first violated invariant.
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 

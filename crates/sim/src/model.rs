@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use cairn_index::{
-    Batch, BatchOutcome, Command, HolderId, Incarnation, RegisterOutcome, Seq, SourceId, SourceSpec, WorkerId,
+    Batch, BatchOutcome, Command, HolderId, Incarnation, RegisterOutcome, Seq, SourceId, SourceSpec, WorkerId, codec,
 };
 use cairn_ingest::{EventBatch, HolderAudit};
 use cairn_routing::RouterFrame;
@@ -235,4 +235,23 @@ pub(crate) struct RemovedWorker {
     pub(crate) worker: WorkerId,
     pub(crate) source: SourceId,
     pub(crate) holders: Vec<HolderId>,
+}
+
+impl Event {
+    /// The size of the batches, entries or snapshot that a message carries to or from an index node.
+    pub(crate) fn bytes(&self) -> usize {
+        if let Self::NodeReceive { message, .. } | Self::LeaderReceive { message, .. } = self
+            && let ToNode::Push { batches, .. } = &**message
+        {
+            return codec::encode_command(&Command::Batches(batches.clone())).len();
+        }
+        let Self::RouterReceive { frame, .. } = self else {
+            return 0;
+        };
+        match frame {
+            FeedFrame::Snapshot { bytes, .. } => bytes.len(),
+            FeedFrame::Entries(entries) => entries.iter().map(|(_, bytes)| bytes.len()).sum(),
+            FeedFrame::Idle => 0,
+        }
+    }
 }

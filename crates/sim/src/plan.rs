@@ -104,6 +104,8 @@ pub struct Plan {
     pub load_loss_percent: u64,
     /// Maximum network delay, in microseconds.
     pub delay_us_max: u64,
+    /// Bandwidth of each connection to or from an index node, in bytes per second. `None`: no limit.
+    pub link_bytes_per_s: Option<u64>,
     /// Sequence slots that agents report for each engine; 0 if routers have to learn the number. With few, requests
     /// wait in the routers' queues.
     pub slots: u32,
@@ -157,6 +159,7 @@ impl Plan {
             failing_percent: [0, 3, 20][rng.index(3)],
             has_poison,
             apply_every_ms: [40, 200, 800][rng.index(3)],
+            link_bytes_per_s: rng.happens(30).then(|| rng.range(20_000, 200_000)),
             bug: None,
             keep_trace: false,
         }

@@ -168,11 +168,18 @@ impl Simulation {
         self.rng.range(50, self.plan.delay_us_max)
     }
 
+    /// The time for which a message occupies its connection, in microseconds.
+    pub(crate) fn transfer_us(&self, bytes: impl FnOnce() -> usize) -> u64 {
+        let rate = self.plan.link_bytes_per_s;
+        rate.map_or(0, |rate| bytes() as u64 * 1_000_000 / rate)
+    }
+
     /// Sends a message on an ordered connection, behind all earlier messages.
     pub(crate) fn send(&mut self, link: Link, from: usize, to: usize, conn: u64, event: Event) {
         let due = self.now + self.delay();
+        let takes = self.transfer_us(|| event.bytes());
         let last = self.fifo.entry((link as u8, from, to, conn)).or_insert(0);
-        let due = due.max(*last + 1);
+        let due = due.max(*last + 1) + takes;
         *last = due;
         self.after(due - self.now, event);
     }

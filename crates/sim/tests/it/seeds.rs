@@ -117,13 +117,14 @@ fn no_seed_violates_an_invariant() {
     }
 }
 
-/// Applies add log entries, which change the whole run. Most kept seeds have found their fault without them.
+/// Applies and slow links change the whole run. Most kept seeds have found their fault without them.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn kept_seeds_violate_no_invariant_without_applies() {
     for seed in kept() {
         let plan = Plan {
             apply_every_ms: 0,
+            link_bytes_per_s: None,
             ..Plan::from_seed(seed)
         };
         assert_eq!(run(plan).violation, None, "seed {seed}");
