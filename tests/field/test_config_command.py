@@ -186,6 +186,13 @@ def test_hosts_come_with_commas_or_one_a_line(tmp_path):
         assert problem in error(tmp_path / "rejected", f"generate {file}")
 
 
+def test_missing_file_never_becomes_a_host(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for arguments in ["hosts.txt", "GPUS.CSV", "hostfile", "a,hosts.txt", "lists/gpus.txt", "a --index-hosts index.txt"]:
+        assert "looks like a file" in error(tmp_path / "rejected", f"generate {arguments}")
+    assert config(tmp_path / "named", "generate hosts.txt.") == "hosts.txt index+agent+router"
+
+
 def test_engine_urls_lose_the_path_of_the_api(folder):
     config(folder, "generate a --engine http://v1/v1/,http://v1,http://v1:81/v1/chat/completions\r")
     assert tomllib.loads(files(folder)["hosts/a/agent.toml"])["engine"] == [{"url": "http://v1"}, {"url": "http://v1:81"}]

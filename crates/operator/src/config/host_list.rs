@@ -22,6 +22,12 @@ const HEADERS: [&str; 9] = [
     "ip",
 ];
 
+/// An argument with one of these names or endings means a file. No ending is a top-level domain.
+const FILE_NAMES: [&str; 3] = ["hosts", "hostfile", "nodes"];
+const FILE_ENDINGS: [&str; 11] = [
+    "txt", "csv", "tsv", "list", "lst", "ini", "cfg", "conf", "json", "yaml", "yml",
+];
+
 /// The hosts of one argument.
 #[derive(Clone, Debug)]
 pub struct HostList(Vec<Address>);
@@ -47,13 +53,26 @@ impl FromStr for HostList {
         let path = Path::new(text);
         if !path.exists() || path.is_dir() || text.parse::<IpAddr>().is_ok() {
             let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
-            return words.map(host).collect::<Result<_, _>>().map(Self);
+            return words.map(host_in_argument).collect::<Result<_, _>>().map(Self);
         }
         read(path).map(Self).map_err(|problem| match host(text) {
             Ok(host) => format!("{problem}. If you mean the host {host}, end its name with a dot"),
             Err(_) => problem,
         })
     }
+}
+
+/// A host, unless the word is the name of a file that the operator may have meant.
+fn host_in_argument(word: &str) -> Result<Address, String> {
+    let name = word.to_ascii_lowercase();
+    let ending = name.rsplit_once('.').unwrap_or_default().1;
+    if FILE_NAMES.contains(&name.as_str()) || FILE_ENDINGS.contains(&ending) {
+        return Err(format!(
+            "{word} looks like a file, but the argument names none; check the path, and give a file as an argument of its own. \
+             If you mean a host, end its name with a dot"
+        ));
+    }
+    host(word)
 }
 
 /// Reads a file with one host a line. `#` starts a comment.
