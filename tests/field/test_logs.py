@@ -20,7 +20,7 @@ OPTIONS = "--policies kv --seeds 1 --timing llama-70b-fp8-4xh100 --engines 1 --s
 )
 def test_doubtful_log_withholds_the_verdict(tmp_path: Path, header: str, remedy: str) -> None:
     log = tmp_path / "log.csv"
-    log.write_text(header + "".join(f"\n{number * 1500.125},5,800,2" for number in range(250)))
+    log.write_text(header + "".join(f"\n{number * 1500},5,800,2" for number in range(250)))
 
     def is_example(more: str) -> bool:
         command = [str(cairn_binary()), "replay", "--trace", str(log), *f"{OPTIONS} {more}".split()]

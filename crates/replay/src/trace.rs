@@ -40,6 +40,7 @@ mod summary;
 pub(crate) mod synthetic;
 mod table;
 mod time_fields;
+mod time_kinds;
 mod totals;
 mod unpack;
 mod values;

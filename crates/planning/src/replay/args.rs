@@ -72,7 +72,7 @@ pub struct ReplayArgs {
     /// Request rate relative to the recorded one.
     #[arg(long, value_name = "X", default_value_t = 1.0)]
     pub speed: f64,
-    /// Unit of the trace's times if they are numbers: d, s, ms, us or ns. By default, the report's first line names the assumed one.
+    /// Unit of the trace's times if they are numbers: d, s, ms, us or ns. Required if the file leaves it in doubt.
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
     /// Which column or JSON field of the trace holds what, such as time=received_at or prompt-tokens=prefix_len+input_len; repeat

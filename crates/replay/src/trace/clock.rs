@@ -1,7 +1,9 @@
 //! Arrival times: finds the unit of times that are plain numbers, and makes up missing times.
 
 use super::error::{TraceError, invalid};
+use super::summary::duration;
 use super::synthetic::SeededRandom;
+use super::time_kinds::TimeKinds;
 use super::{Origin, Row};
 use cairn_fleet::engine_model::Micros;
 
@@ -91,27 +93,21 @@ const TURN_MEAN_S: f64 = 30.0;
 const INTERVAL_SEED: u64 = 11;
 /// The years 2020 to 2049 in the days that spreadsheets count.
 const SERIAL_DATES: std::ops::Range<f64> = 43_831.0..54_789.0;
-/// Requests per second above which times are probably not milliseconds.
-const RATE_MAX: f64 = 1_000.0;
-/// The same for times with fractions, if milliseconds would make a log shorter than any that people keep.
-const RATE_OF_SHORT_LOG_MAX: f64 = 50.0;
-const SHORT_LOG_MS: f64 = 10_000.0;
 /// Unix time of the year 2050. Later numbers may come from a clock with another start and unit.
 const UNIX_TIME_USUAL_MAX_US: f64 = 2.524_608e15;
 /// Fewer requests say nothing about the rate or the precision of a trace.
 pub(super) const REQUESTS_MIN: usize = 20;
-/// Longest trace whose times are guessed to be seconds: eight days. As milliseconds, such a trace would last under 12
-/// minutes.
-const GUESSED_SECONDS_MAX: f64 = 8.0 * 86_400.0;
-/// Mean gap between requests in microseconds, above which a unit is probably too large. Milliseconds are the usual
-/// unit, so they get the longer gap.
-const GAP_US_MAX: f64 = 30e6;
-const GAP_OF_MILLISECONDS_US_MAX: f64 = 120e6;
-/// The same for a trace that would last longer than [`LONG_TRACE_US`].
-const GAP_OF_LONG_TRACE_US_MAX: f64 = 5e6;
-const LONG_TRACE_US: f64 = 180.0 * 86_400e6;
-/// With longer gaps, a format's milliseconds may as well be the microseconds of a busy service.
-const GAP_WITHOUT_DOUBT_US_MAX: f64 = 10e6;
+/// Longest trace that is read as seconds: eight days. It may as well be 12 minutes of a busy service in milliseconds.
+const SECONDS_SPAN_MAX: f64 = 8.0 * 86_400.0;
+/// Gaps between requests, in the file's numbers. A smaller gap would be over 1,000 requests per second in milliseconds.
+const GAP_OF_MILLISECONDS_MIN: f64 = 1.0;
+/// The same for seconds.
+const GAP_OF_SECONDS_MIN: f64 = 1e-3;
+/// The gaps that are likely only in milliseconds. Seconds would give under one request in two minutes, and microseconds over
+/// 100 per second.
+const GAPS_OF_MILLISECONDS: std::ops::RangeInclusive<f64> = 120.0..=10e3;
+/// With a larger gap, even a format's milliseconds are unlikely.
+const GAP_OF_MILLISECONDS_MAX: f64 = 120e3;
 /// Numbers of the size of Unix times come from another clock if they would cover more than a trace may last.
 const UNIX_TRACE_US_MAX: f64 = 1_500.0 * 86_400e6;
 /// Latest start of a trace in microseconds. Half of the range is left for the duration.
@@ -125,16 +121,12 @@ pub(super) struct Clock {
     format: Option<TimeUnit>,
     /// The times that are numbers, each with the index of the request.
     numbers: Vec<(usize, f64)>,
-    /// Kind of the first request's time; all others have to be of the same kind.
-    kind: Option<&'static str>,
+    pub(super) kinds: TimeKinds,
     random: SeededRandom,
     /// Made-up times of the last request without predecessor, and of the last turn.
     start_s: f64,
     turn_s: f64,
 }
-
-/// The kind of files without times.
-const MISSING: &str = "missing";
 
 impl Clock {
     pub(super) fn new(given: Option<TimeUnit>) -> Self {
@@ -142,7 +134,7 @@ impl Clock {
             given,
             format: None,
             numbers: Vec::new(),
-            kind: None,
+            kinds: TimeKinds::default(),
             random: SeededRandom::new(INTERVAL_SEED),
             start_s: 0.0,
             turn_s: 0.0,
@@ -161,36 +153,26 @@ impl Clock {
 
     /// Whether times are made up because the file has none.
     pub(super) fn is_made_up(&self) -> bool {
-        self.kind == Some(MISSING)
+        self.kinds.are_all_missing()
     }
 
     /// Adds the time of the request `index`. The result is final only for dates.
-    pub(super) fn add(&mut self, line: usize, index: usize, arrival: Arrival) -> Result<Micros, TraceError> {
-        let kind = match arrival {
-            Arrival::Date(_) => "a date",
-            Arrival::Number(_) => "a number",
-            Arrival::Unknown | Arrival::NextTurn => MISSING,
-        };
-        let first = *self.kind.get_or_insert(kind);
-        if kind != first {
-            let problem =
-                format!("is {kind}, but the first request's time is {first}; correct it, or remove the record");
-            return Err(invalid(line, "time", problem));
-        }
+    pub(super) fn add(&mut self, line: usize, index: usize, arrival: Arrival) -> Micros {
+        self.kinds.add(line, arrival);
         match arrival {
-            Arrival::Date(micros) => Ok(Micros(micros.max(0) as u64)),
+            Arrival::Date(micros) => Micros(micros.max(0) as u64),
             Arrival::Number(number) => {
                 self.numbers.push((index, number));
-                Ok(Micros(0))
+                Micros(0)
             }
             Arrival::Unknown => {
                 self.start_s += self.random.exponential(INTERVAL_MEAN_S);
                 self.turn_s = self.start_s;
-                Ok(Micros::from_seconds(self.start_s))
+                Micros::from_seconds(self.start_s)
             }
             Arrival::NextTurn => {
                 self.turn_s += self.random.exponential(TURN_MEAN_S);
-                Ok(Micros::from_seconds(self.turn_s))
+                Micros::from_seconds(self.turn_s)
             }
         }
     }
@@ -208,82 +190,123 @@ impl Clock {
         }
     }
 
-    /// Sets the numeric times. Records an assumed unit in `origin`.
-    pub(super) fn finish(self, rows: &mut [Row], origin: &mut Origin) {
+    /// Sets the numeric times. Records an assumed unit in `origin`. Fails if the unit is in doubt. The error then ends with
+    /// the `field_note`, because the cause may be a field that has no arrival times.
+    pub(super) fn finish(
+        self,
+        rows: &mut [Row],
+        origin: &mut Origin,
+        field_note: Option<&str>,
+    ) -> Result<(), TraceError> {
         let numbers = || self.numbers.iter().map(|(_, number)| *number);
         let Some(first) = numbers().reduce(f64::min) else {
-            return;
+            return Ok(());
         };
         let span = numbers().fold(first, f64::max) - first;
         let has_fractions = numbers().any(|number| number.fract() != 0.0);
-        let are_dates =
-            numbers().all(|number| SERIAL_DATES.contains(&number) && number - first < 366.0) && has_fractions;
-        let usual_span = self.span_without_outliers();
-        let unix = TimeUnit::of_unix_time(first).filter(|unit| usual_span * unit.micros() < UNIX_TRACE_US_MAX);
-        // Mooncake traces with block ids, such as recordings of an idle fleet, really have milliseconds.
-        let is_mooncake = origin.prefixes_known && self.format.is_some();
-        let is_sparse_as_ms = |gap_us_max: f64| {
-            let gap_us_max = if is_mooncake { f64::INFINITY } else { gap_us_max };
-            self.is_sparse(usual_span, TimeUnit::Milliseconds, gap_us_max)
+        let spread = Spread {
+            first,
+            span,
+            usual_span: self.span_without_outliers(),
+            count: self.numbers.len(),
+            has_fractions,
         };
-        let (unit, is_guessed) = match (self.given.or(unix), self.format) {
-            (Some(unit), _) => (
-                unit,
-                self.given.is_none() && first * unit.micros() > UNIX_TIME_USUAL_MAX_US,
-            ),
-            (None, Some(unit @ TimeUnit::Seconds)) => (unit, false),
-            _ if are_dates => (TimeUnit::Days, true),
-            _ if is_sparse_as_ms(GAP_OF_MILLISECONDS_US_MAX) => {
-                match self.is_sparse(usual_span, TimeUnit::Microseconds, GAP_US_MAX) {
-                    true => (TimeUnit::Nanoseconds, true),
-                    false => (TimeUnit::Microseconds, true),
-                }
-            }
-            (None, Some(unit)) if !has_fractions => (unit, is_sparse_as_ms(GAP_WITHOUT_DOUBT_US_MAX)),
-            _ => (self.guess(span, has_fractions), span > 0.0),
+
+        let stated = self.given.or_else(|| spread.unix_unit());
+        let stated = stated.or_else(|| self.unit_of_format(&spread, origin));
+        let Some(unit) = stated.or_else(|| spread.only_likely_unit(self.format.is_some())) else {
+            let problem = format!(
+                "have no unit, and could have several: in seconds they cover {}, and in milliseconds {}. Name the unit with \
+                 --time-unit: s, ms, us or ns, or d for the days of a spreadsheet{}",
+                duration(span),
+                duration(span / 1e3),
+                field_note.map(|note| format!(". But {note}")).unwrap_or_default()
+            );
+            return Err(invalid(0, "the times", problem));
         };
+
         let micros = |number: f64| (number * unit.micros()).round() as u64;
         for (index, number) in self.numbers {
             // In two parts, so that large numbers keep the last digits.
             rows[index].at = Micros(micros(first).min(START_MAX).saturating_add(micros(number - first)));
         }
         origin.assumed_time_unit = self.given.is_none().then_some(unit);
-        origin.time_unit_is_guessed = is_guessed;
+        origin.time_unit_is_guessed = stated.is_none() && span > 0.0;
+        Ok(())
+    }
+
+    /// The unit of the format, unless the file may only share the format's names.
+    fn unit_of_format(&self, spread: &Spread, origin: &Origin) -> Option<TimeUnit> {
+        let unit = self.format?;
+        // Mooncake traces with block ids, such as recordings of an idle fleet, really have milliseconds.
+        let is_dense = spread.count < REQUESTS_MIN || spread.usual_gap() <= *GAPS_OF_MILLISECONDS.end();
+        let fits = !spread.has_fractions && (origin.prefixes_known || is_dense);
+        (unit == TimeUnit::Seconds || fits).then_some(unit)
     }
 
     /// The span of the numbers, estimated from the median tenth, so that wrong times and long pauses don't decide the
-    /// unit. 0 for too few numbers.
-    fn span_without_outliers(&self) -> f64 {
+    /// unit. `None` for too few numbers.
+    fn span_without_outliers(&self) -> Option<f64> {
         if self.numbers.len() < REQUESTS_MIN {
-            return 0.0;
+            return None;
         }
         let mut numbers: Vec<f64> = self.numbers.iter().map(|(_, number)| *number).collect();
         numbers.sort_unstable_by(f64::total_cmp);
         let decile = |n: usize| numbers[(numbers.len() - 1) * n / 10];
         let mut tenths: [f64; 10] = std::array::from_fn(|n| decile(n + 1) - decile(n));
         tenths.sort_unstable_by(f64::total_cmp);
-        10.0 * tenths[5]
+        Some(10.0 * tenths[5])
+    }
+}
+
+/// How the times of a trace lie, in the file's numbers.
+struct Spread {
+    first: f64,
+    span: f64,
+    usual_span: Option<f64>,
+    count: usize,
+    has_fractions: bool,
+}
+
+impl Spread {
+    fn mean_gap(&self) -> f64 {
+        self.span / (self.count - 1).max(1) as f64
     }
 
-    /// Whether a `span` in `unit` would make the trace improbably idle.
-    fn is_sparse(&self, span: f64, unit: TimeUnit, gap_us_max: f64) -> bool {
-        let span_us = span * unit.micros();
-        let gap_us = span_us / self.numbers.len() as f64;
-        gap_us > gap_us_max || (span_us > LONG_TRACE_US && gap_us > GAP_OF_LONG_TRACE_US_MAX)
+    /// The gap between requests outside of pauses.
+    fn usual_gap(&self) -> f64 {
+        self.usual_span.map_or(self.mean_gap(), |span| span / self.count as f64)
     }
 
-    /// Milliseconds, unless that unit would make the trace both short and improbably busy.
-    fn guess(&self, span: f64, has_fractions: bool) -> TimeUnit {
-        let per_second_max = match has_fractions && self.format.is_none() && span < SHORT_LOG_MS {
-            true => RATE_OF_SHORT_LOG_MAX,
-            false => RATE_MAX,
-        };
-        let has_evidence = span > 0.0 && (has_fractions || self.numbers.len() >= REQUESTS_MIN);
-        let is_busy = (self.numbers.len() - 1) as f64 > per_second_max * span / 1e3;
-        if has_evidence && is_busy && span < GUESSED_SECONDS_MAX {
-            TimeUnit::Seconds
-        } else {
-            TimeUnit::Milliseconds
+    /// The unit, if the numbers are Unix times.
+    fn unix_unit(&self) -> Option<TimeUnit> {
+        let unit = TimeUnit::of_unix_time(self.first)?;
+        let is_short = self.usual_span.unwrap_or(0.0) * unit.micros() < UNIX_TRACE_US_MAX;
+        (is_short && self.first * unit.micros() <= UNIX_TIME_USUAL_MAX_US).then_some(unit)
+    }
+
+    /// The unit that gives a likely rate of requests, if no other one does. A file that `has_format` should have milliseconds.
+    fn only_likely_unit(&self, has_format: bool) -> Option<TimeUnit> {
+        // A few whole numbers are a sample, whose rate means nothing.
+        if self.span == 0.0 || (self.count < REQUESTS_MIN && !self.has_fractions) {
+            return Some(TimeUnit::Milliseconds);
         }
+
+        let gap = self.usual_gap();
+        let may_be_dates = SERIAL_DATES.contains(&self.first) && self.span < 366.0 && self.has_fractions;
+        let (unit, is_only) = if may_be_dates {
+            (TimeUnit::Days, gap < GAP_OF_SECONDS_MIN)
+        } else if gap < GAP_OF_MILLISECONDS_MIN {
+            // Seconds with a long pause look like milliseconds with bursts.
+            let has_no_pause = self.mean_gap() < GAP_OF_MILLISECONDS_MIN;
+            (TimeUnit::Seconds, has_no_pause && self.span < SECONDS_SPAN_MAX)
+        } else if has_format {
+            (TimeUnit::Milliseconds, gap <= GAP_OF_MILLISECONDS_MAX)
+        } else {
+            // Most clocks with fractions count seconds.
+            let fits = GAPS_OF_MILLISECONDS.contains(&gap);
+            (TimeUnit::Milliseconds, fits && !self.has_fractions)
+        };
+        is_only.then_some(unit)
     }
 }

@@ -103,11 +103,14 @@ fn marker_of(path: &str) -> Marker {
 }
 
 impl NamedField {
-    /// A meaning that several of these fields name.
+    /// A meaning for which these fields give different names.
     #[must_use]
     pub fn repeated(fields: &[Self]) -> Option<&'static str> {
-        let count = |meaning| fields.iter().filter(|named| named.means(meaning)).count();
-        let found = all_meanings().find(|(_, meaning)| count(*meaning) > 1);
+        let differ = |meaning| {
+            let mut all = fields.iter().filter(|named| named.means(meaning));
+            all.next().is_some_and(|first| all.any(|other| other != first))
+        };
+        let found = all_meanings().find(|(_, meaning)| differ(*meaning));
         found.map(|(name, _)| name)
     }
 
@@ -215,6 +218,13 @@ pub(super) fn members(record: &Value) -> Vec<(String, &Value)> {
         all.extend(outer.iter().cloned());
     }
     all
+}
+
+/// The path of this very value within a record, as `--field` takes it.
+pub(super) fn path_of(record: &Value, value: &Value) -> Option<String> {
+    let all = members(record);
+    let (path, _) = all.iter().find(|(_, member)| std::ptr::eq(*member, value))?;
+    shortened([path.as_str()].into_iter()).pop()
 }
 
 /// The member with a name or a path, in any case and spacing. A dot leads into an object, or is part of a key.

@@ -20,7 +20,7 @@ use super::{table, unpack, vllm_log};
 pub struct ReadOptions<'a> {
     /// Tokens per block. `None`: from the file, or inferred from the number of ids.
     pub block: Option<u32>,
-    /// Unit of times that are numbers. `None`: from the file if given there, or else a guess.
+    /// Unit of times that are numbers. `None`: from the file, which is rejected if it leaves the unit in doubt.
     pub time_unit: Option<TimeUnit>,
     /// The user's own names of columns or JSON fields.
     pub fields: &'a [NamedField],

@@ -54,6 +54,8 @@ pub(super) struct Reading<'a> {
     pub(super) builder: Builder,
     pub(super) repeats: Repeats,
     pub(super) totals: TotalRows,
+    /// Whether the present row looks like a total. It is one if its time is unlike those of the requests.
+    pub(super) may_be_total: bool,
     pub(super) separators: Separators,
     pub(super) clock: Clock,
     pub(super) time_fields: TimeFields,
@@ -102,6 +104,7 @@ impl<'a> Reading<'a> {
             builder,
             repeats: Repeats::default(),
             totals: TotalRows::default(),
+            may_be_total: false,
             separators: Separators::default(),
             clock: Clock::new(options.time_unit),
             time_fields: TimeFields::default(),
@@ -141,7 +144,10 @@ impl<'a> Reading<'a> {
 
     /// Adds a request whose blocks are known.
     pub(super) fn add(&mut self, line: usize, arrival: Arrival, row: Row, rank: u64) -> Result<(), TraceError> {
-        let at = self.clock.add(line, self.builder.rows.len(), arrival)?;
+        if self.may_be_total {
+            self.clock.kinds.check_next(line, arrival)?;
+        }
+        let at = self.clock.add(line, self.builder.rows.len(), arrival);
         self.builder.push(Row { at, ..row });
         self.ranks.push(rank);
         self.builder.check_size(line)
@@ -336,6 +342,7 @@ impl<'a> Reading<'a> {
         if let Some(error) = self.incomplete.take().filter(|_| self.builder.models.is_empty()) {
             return Err(error);
         }
+        self.clock.kinds.check()?;
         self.finish_repeats()?;
         let separator_note = self.separators.finish()?;
         let mut model_notes = Vec::new();
@@ -357,11 +364,16 @@ impl<'a> Reading<'a> {
             None => BLOCK_DEFAULT,
         };
         let mut origin = std::mem::take(&mut self.origin);
-        self.describe(&mut origin);
+        let field_note = origin
+            .fields
+            .as_mut()
+            .and_then(|fields| self.time_fields.review(fields));
+        self.describe(&mut origin, field_note.as_deref());
         origin.notes.extend(separator_note);
         origin.notes.extend(model_notes);
         origin.times_are_invented = self.clock.is_made_up() || origin.format == SESSIONS;
-        self.clock.finish(&mut self.builder.rows, &mut origin);
+        self.clock
+            .finish(&mut self.builder.rows, &mut origin, field_note.as_deref())?;
         self.builder.join_sessions(&self.links);
         // The times of sessions follow from the order in the file.
         if !origin.times_are_invented {
@@ -379,18 +391,13 @@ impl<'a> Reading<'a> {
     }
 
     /// Adds a note for everything that is missing in the file, or that was left out.
-    fn describe(&self, origin: &mut Origin) {
+    fn describe(&self, origin: &mut Origin, field_note: Option<&str>) {
         let notes = &mut origin.notes;
         notes.extend(self.notes.iter().map(|(note, example)| format!("{note} ({example})")));
         notes.extend(self.class_notes());
         notes.extend(self.repeats.notes());
         notes.extend(self.totals.notes());
-        notes.extend(
-            origin
-                .fields
-                .as_mut()
-                .and_then(|fields| self.time_fields.review(fields)),
-        );
+        notes.extend(field_note.map(str::to_owned));
         if self.clock.is_made_up() {
             let cause = match self.time_fields.best() {
                 Some(name) => format!("no field was taken for the time (--field time={name} names one)"),

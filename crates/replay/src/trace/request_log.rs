@@ -10,7 +10,7 @@ use self::found::Found;
 use super::clock::Arrival;
 use super::date::{has_short_year, parse_date_time};
 use super::error::{TraceError, invalid};
-use super::fields::{hint, member, members, shortened};
+use super::fields::{hint, member, members, owner, path_of, shortened};
 use super::named_values::combined;
 use super::names::{Field, field};
 use super::outcome;
@@ -249,6 +249,9 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
             if let Some(unit) = unit {
                 reading.clock.set_unit(unit);
             }
+            if reading.clock.kinds.field.is_none() {
+                reading.clock.kinds.field = path_of(record, value);
+            }
             arrival(line, value, reading)?
         }
     };
@@ -262,12 +265,22 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
     }
     let ids = found.ids.map(|ids| reading.ids(line, ids)).unwrap_or_default();
     let session = found.session.map(|(_, value)| text_of(value));
-    let prompt = match (found.chat, found.prompt) {
-        (Some((body, _)), _) => Some(Prompt::Chat(body)),
+    let listed_chat = match (found.chat, found.prompt) {
+        (None, Some(prompt)) => chat_of(record, prompt),
+        (Some(_), _) | (_, None) => None,
+    };
+    let prompt = match (found.chat.map(|(body, _)| body).or(listed_chat.as_ref()), found.prompt) {
+        (Some(body), _) => Some(Prompt::Chat(body)),
         (None, Some(Value::String(text))) => Some(Prompt::Text(text)),
         (None, Some(value)) => token_ids(value).map(Prompt::Tokens),
         (None, None) => None,
     };
+    if prompt.is_none() && found.prompt.is_some() {
+        reading.note(
+            "prompts that are neither a text, nor messages, nor token ids are ignored",
+            || format!("line {line}"),
+        );
+    }
     let request_ids = reading.ids_of(record);
     if input.is_none() && prompt.is_none() {
         let mention = Mention {
@@ -306,6 +319,18 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         salt: &found.salts.iter().flat_map(|salt| [salt, "\n"]).collect::<String>(),
     };
     reading.request(line, facts)
+}
+
+/// The body of a chat, if the record's `prompt` is a list of messages. The fields next to it, such as `tools`, belong to the body.
+fn chat_of(record: &Value, prompt: &Value) -> Option<Value> {
+    if !prompt.as_array()?.iter().any(|message| message["role"].is_string()) {
+        return None;
+    }
+    let (object, name) = owner(record, prompt)?;
+    let mut body = object.clone();
+    let messages = body.remove(name)?;
+    body.insert("messages".to_owned(), messages);
+    Some(body.into())
 }
 
 /// A prompt that is a list of token ids.

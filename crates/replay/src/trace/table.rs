@@ -43,6 +43,8 @@ struct Columns {
     class: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
+    /// The column `input`, if another one has the prompt tokens.
+    spare_input: Option<(usize, usize)>,
     /// The columns that may identify a request.
     request_ids: Vec<usize>,
     /// The columns that may say what kind of span a row is.
@@ -132,6 +134,9 @@ impl Columns {
         let position = |wanted: &str| columns.names.iter().position(|name| plain(name) == wanted);
         if columns.session.map(|(_, at)| at) == position("chatid") {
             columns.parent_chat = position("parentchatid").map(|at| (0, at));
+        }
+        if columns.input.map(|(_, at)| at) != position("input") {
+            columns.spare_input = position("input").map(|at| (0, at));
         }
         let has_trace_id = columns.names.iter().any(|name| spans::is_trace_id(name));
         let kind = |(at, name): (usize, &String)| Some((KindField::named(name, has_trace_id)?, at));

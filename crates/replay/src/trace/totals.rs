@@ -277,10 +277,12 @@ impl Reading<'_> {
             return Ok(());
         }
         let requests = self.builder.rows.len();
+        self.may_be_total = has_sums || label.is_some();
         let result = read(self);
+        let may_be_total = std::mem::take(&mut self.may_be_total);
         let is_added = self.builder.rows.len() > requests;
         match result {
-            Err(error) if !is_added && (has_sums || label.is_some()) => {
+            Err(error) if !is_added && may_be_total => {
                 self.incomplete.get_or_insert(error);
                 self.totals.leave_out(row);
                 return Ok(());

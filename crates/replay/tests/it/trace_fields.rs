@@ -105,7 +105,7 @@ fn serial_dates_of_spreadsheets_are_days() {
         let text = format!("{name};prompt_tokens;output_tokens\n{first};5;5\n{last};5;5\n");
         with(&text, &[]).unwrap().summary().duration_s
     };
-    assert_eq!(duration_s("time", "46000,25", "46001,25"), 86_400.0);
+    assert_eq!(duration_s("time", "46000,25", "46000,25048828125"), 42.1875);
     assert_eq!(duration_s("time", "46000", "46001"), 0.001);
     assert_eq!(duration_s("time_s", "46000,25", "46001,25"), 1.0);
 }

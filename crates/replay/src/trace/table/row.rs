@@ -182,6 +182,11 @@ fn add_request(line: usize, row: &ByteRecord, header: &Header, reading: &mut Rea
         },
         Some(_) | None => None,
     };
+    if columns.messages.is_none() && cell(columns.spare_input).is_some_and(|text| text.starts_with("[{")) {
+        reading.note("the column input isn't used", || {
+            "if it has the messages, add --field messages=input".into()
+        });
+    }
     let text = cell(columns.prompt).filter(|text| !text.is_empty());
     let session = value(columns.session);
     if let (Some(chat), Some(parent)) = (&session, cell(columns.parent_chat)) {

@@ -1,6 +1,7 @@
 //! Doubtful input that can be read is read, and the report names each assumption.
 
 use cairn_replay::trace::{TimeUnit, Trace};
+use serde_json::json;
 
 use super::{open, open_in, rows};
 
@@ -126,8 +127,8 @@ fn guessed_unit_gives_a_likely_rate_and_a_doubt() {
     for (header, row, step, decimals, seconds) in [
         ("arrived_at,input,output\n", "AT,9,1", 0.4, 6, 40.0),
         ("arrived_at,input,output\n", "AT,9,1", 0.4, 0, 40.0),
-        ("arrived_at,input,output\n", "AT,9,1", 400.5, 3, 40.05),
-        ("", r#"{"ts":AT,"input":9,"output":1}"#, 10.5, 3, 1_050.0),
+        ("arrived_at,input,output\n", "AT,9,1", 400.5, 0, 40.05),
+        ("", r#"{"ts":AT,"input":9,"output":1}"#, 0.75, 3, 75.0),
         ("", mooncake, 0.4, 6, 40.0),
         ("", mooncake, 10.5, 1, 1.05),
     ] {
@@ -137,7 +138,8 @@ fn guessed_unit_gives_a_likely_rate_and_a_doubt() {
             .summary();
         assert!((summary.duration_s - seconds).abs() < 1e-6, "{row}, {step}: {summary}");
         assert!(summary.doubts[0].contains("--time-unit"), "{summary:?}");
-        assert_eq!(summary.doubts.concat().contains("whole seconds"), decimals == 0);
+        let is_coarse = decimals == 0 && step < 1.0;
+        assert_eq!(summary.doubts.concat().contains("whole seconds"), is_coarse);
     }
 }
 
@@ -166,6 +168,11 @@ fn each_gap_in_a_file_is_a_doubt() {
         ("Text\nsent_at;input;output\n1;900;20\n", "--field time=sent_at"),
         (r#"{"input_length":900,"output_length":20}"#, "no times"),
         (r#"{"input":900,"n_out":20}"#, "--field output-tokens"),
+        (
+            r#"{"prompt_tokens":9,"input":["a","b"]}"#,
+            "neither a text, nor messages",
+        ),
+        ("prompt_tokens,output,input\n9,1,[{}]\n", "--field messages=input"),
         (r#"{"input":900,"tags":{"model":"a"}}"#, "--field model=tags.model"),
         (r#"{"input":900,"prompt":"[redacted]"}"#, "Every prompt counts as new"),
         (
@@ -206,4 +213,19 @@ fn origin_counts_unread_requests_but_not_failed_ones() {
         .origin;
     assert_eq!((origin.times_are_invented, origin.unread_requests), (true, 1));
     assert!(!open(MOONCAKE.as_bytes()).unwrap().origin.times_are_invented);
+}
+
+#[test]
+fn messages_are_read_under_each_name_of_a_prompt() {
+    let system = "word ".repeat(200);
+    let repeated = |name: &str| {
+        let record = |n: u32| {
+            let messages = json!([{"role": "system", "content": system}, {"role": "user", "content": n.to_string()}]);
+            json!({"time_s": n, "request": {name: messages}, "prompt_tokens": 203, "output_tokens": 1}).to_string()
+        };
+        let log = String::from_iter((0..10).map(record));
+        open(log.as_bytes()).unwrap().summary().repeated
+    };
+    assert!(repeated("messages") > Some(0.8));
+    assert_eq!([repeated("input"), repeated("prompt")], [repeated("messages"); 2]);
 }

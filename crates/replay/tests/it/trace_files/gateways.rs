@@ -170,11 +170,9 @@ fn cached_tokens_count_once_or_make_the_lengths_unknown() {
 }
 
 #[test]
-fn unit_that_could_be_either_is_a_guess() {
+fn only_likely_unit_counts_as_a_guess() {
     for (first, step, count, seconds) in [
-        (0.0, 16.625, 36_000, 598.5),
-        (0.0, 2.5, 12_000, 30.0),
-        (0.0, 2.5, 1_440, 3_600.0),
+        (0.0, 250.0, 120, 30.0),
         (0.0, 0.125, 28_800, 3_600.0),
         (5e12, 1e3, 10, 10.0),
     ] {

@@ -22,8 +22,8 @@ fn date(unix_ms: u64, form: usize) -> String {
 fn random_requests_are_equal_in_every_format() {
     for seed in 0..200 {
         let mut random = SmallRng::seed_from_u64(seed);
-        // From 2001 to 2100, so that numbers are recognised as milliseconds since 1970.
-        let start = random.random_range(1_000_000_000_000..4_102_444_800_000u64);
+        // From 2001 to 2049, so that numbers are recognised as milliseconds since 1970.
+        let start = random.random_range(1_000_000_000_000..2_524_608_000_000u64);
         let (mut at, mut expected) = (0, Vec::new());
         for _ in 0..random.random_range(1..40) {
             expected.push((at, random.random_range(1..9_000), random.random_range(1..900)));
