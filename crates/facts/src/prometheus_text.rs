@@ -1,5 +1,7 @@
 //! Parses selected metrics from a streamed Prometheus text page, in bounded memory.
 
+use std::collections::BTreeSet;
+
 /// Longer lines are skipped and counted. The longest lines of engines, which hold the configuration as labels, have a
 /// few KiB.
 pub const MAX_LINE_BYTES: usize = 64 << 10;
@@ -18,6 +20,14 @@ pub struct Sample {
 }
 
 impl Sample {
+    fn of_prefix(prefix: &str) -> Self {
+        Self {
+            name: prefix.to_owned(),
+            labels: Vec::new(),
+            value: 0.0,
+        }
+    }
+
     /// Value of the label `name`.
     #[must_use]
     pub fn label(&self, name: &str) -> Option<&str> {
@@ -30,6 +40,8 @@ impl Sample {
 pub struct Reader<'a> {
     wanted: &'a [&'a str],
     prefixes: &'a [&'a str],
+    /// The prefixes that a line of a metric's type has named.
+    declared: BTreeSet<&'a str>,
     line: Vec<u8>,
     /// The current line is longer than [`MAX_LINE_BYTES`].
     overlong: bool,
@@ -43,14 +55,18 @@ impl<'a> Reader<'a> {
         Self {
             wanted,
             prefixes: &[],
+            declared: BTreeSet::new(),
             line: Vec::new(),
             overlong: false,
             skipped: 0,
         }
     }
 
-    /// Also reports each line whose metric begins with one of `prefixes`, as a sample that has only the prefix as its name. A metric
-    /// with labels has no sample before its first use, so the line of its type counts too.
+    /// Also reports each line whose metric begins with one of `prefixes`, as a sample that has only the prefix as its
+    /// name.
+    ///
+    /// A metric with labels has no sample before its first use, so the line of its type counts too, unless the page
+    /// ends with `# EOF`. vLLM's Rust front end writes such a page, and declares the metrics that it doesn't use.
     #[must_use]
     pub fn with_prefixes(self, prefixes: &'a [&'a str]) -> Self {
         Self { prefixes, ..self }
@@ -83,6 +99,7 @@ impl<'a> Reader<'a> {
         } else {
             self.take_line(&line, found);
         }
+        self.declared.into_iter().map(Sample::of_prefix).for_each(found);
         self.skipped
     }
 
@@ -96,13 +113,16 @@ impl<'a> Reader<'a> {
     }
 
     fn take_line(&mut self, line: &[u8], found: &mut impl FnMut(Sample)) {
-        let named = line.strip_prefix(b"# TYPE ").unwrap_or(line);
-        if let Some(prefix) = self.prefixes.iter().find(|prefix| named.starts_with(prefix.as_bytes())) {
-            found(Sample {
-                name: (*prefix).to_owned(),
-                labels: Vec::new(),
-                value: 0.0,
-            });
+        let prefix_of = |name: &[u8]| {
+            let mut prefixes = self.prefixes.iter().copied();
+            prefixes.find(|prefix| name.starts_with(prefix.as_bytes()))
+        };
+        if let Some(name) = line.strip_prefix(b"# TYPE ") {
+            self.declared.extend(prefix_of(name));
+        } else if let Some(prefix) = prefix_of(line) {
+            found(Sample::of_prefix(prefix));
+        } else if line == b"# EOF" {
+            self.declared.clear();
         }
 
         let name_len = line

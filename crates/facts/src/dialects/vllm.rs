@@ -133,7 +133,7 @@ pub(super) const DIALECT: Dialect = Dialect {
                     "/v1/systemone",
                 ]),
             ),
-            ([0, 36, 0], SaltedPaths::listed(&["/v2/embed"])),
+            ([0, 36, 0], SaltedPaths::listed(&["/v1/decisions", "/v2/embed"])),
         ],
         obeyed_by_most_models: SaltedPaths::NONE,
         // The Rust front end lacks some of these paths, and obeys at the others.

@@ -47,6 +47,11 @@ fn connector_tells_who_can_read_its_cache() {
     assert_eq!(readers(""), (CpuReaders::Worker, false));
     assert_eq!(readers(lmcache), (CpuReaders::Host, false));
     assert_eq!(readers(mooncake), (CpuReaders::Worker, true));
+
+    let declared = "# TYPE vllm:mooncake_store_operation counter\n";
+    assert_eq!(readers(declared), (CpuReaders::Worker, true));
+    assert_eq!(readers(&format!("{declared}# EOF\n")), readers(""));
+    assert_eq!(readers(&format!("{declared}{mooncake}# EOF\n")), readers(mooncake));
 }
 
 /// The labels are from vLLM 0.32, whose API server adds up `num_gpu_blocks` of all ranks.
