@@ -79,6 +79,9 @@ def test_all_routers_have_one_salt_for_a_run(today, family, has_agent):
     routers = [today.router_of(index, [engine]) if has_agent else today.router([engine]) for _ in range(2)]
     for _ in range(2):
         wait_until("the routers agree", lambda: len({use(router, [engine]).salt for router in routers}) == 1)
+        # A real engine takes longer to start than the agent to notice.
+        engine.is_down, engine.unanswered = True, set()
+        wait_until("the agent has asked", lambda: not has_agent or "/metrics" in engine.unanswered)
         engine.restart(routers)
 
 
@@ -305,7 +308,8 @@ def test_next_tenant_waits_for_a_restart(today, accepts):
     routers[0].wait_for([engine])
     use(routers[0], [engine], headers=key_of("a") | {SENDER: "a"})
     memory = today.folder / "2/memory.json"
-    wait_until("the other router has the record", lambda: memory.exists() and "last_tenants" in memory.read_text())
+    if not accepts:
+        wait_until("the other router has the record", lambda: memory.exists() and "last_tenants" in memory.read_text())
 
     def outcome(router, name):
         wait_until("the router knows the tenant", lambda: client.get(f"{router.url}/v1/models", key_of(name)).status == 200)

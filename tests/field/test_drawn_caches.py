@@ -36,6 +36,7 @@ class Fleet:
 
         self.tenants = draw.choice([[], ["t0"], ["t0"], ["t0", "t1"]])
         self.versions = 1
+        self.history = []
         self.has_adapter = False
         self.index = bed.index()
         self.agents = {engine: self.agent(engine) for engine in self.engines if self.has_agent}
@@ -48,7 +49,8 @@ class Fleet:
         self.settle()
 
     def __str__(self):
-        return f"{len(self.engines)} {self.family}, store {self.store}, agents {self.has_agent}, named {self.is_named}, {self.tenants}"
+        fleet = f"{len(self.engines)} {self.family}, store {self.store}, agents {self.has_agent}, named {self.is_named}"
+        return f"{fleet}, {len(self.routers)} routers, {self.tenants}, after {self.history}"
 
     def layout(self):
         return self.draw.choice("112") if self.store in ("shown", "declared") else "1"
@@ -122,7 +124,9 @@ class Fleet:
 
     def change(self):
         changes = [self.restart] + [self.reload] * (self.family == "vllm") + [self.replace_tenant] * bool(self.tenants)
-        self.draw.choice(changes)()
+        chosen = self.draw.choice(changes)
+        self.history.append(chosen.__name__)
+        chosen()
 
     def send_all(self):
         """Routers can't see who has written a store's unsalted blocks, so a store gets none here."""

@@ -146,7 +146,10 @@ impl SaltNeed {
         if !target.pools().any(|pool| pool.salted_paths.has(path)) {
             return None;
         }
-        let Some(first) = target.pools().find(|pool| pool.has_own_salts()) else {
+        // A pool whose store has a known layout gives the salt, so that the salt changes with that layout.
+        let layout_of = |worker: &Worker| worker.spec.description.caching.layout;
+        let with_salts = target.pools().filter(|pool| pool.has_own_salts());
+        let Some(first) = with_salts.min_by_key(|pool| pool.workers.iter().find_map(layout_of).is_none()) else {
             return self.mixed(salt, None);
         };
 
@@ -154,9 +157,9 @@ impl SaltNeed {
         let one = first.workers.first()?;
         let other_pools = target.pools().filter(|pool| pool.name != first.name);
         let mut others = other_pools.flat_map(|pool| &pool.workers);
+        let layout = first.workers.iter().find_map(layout_of);
         let is_alike = |worker: &Worker| {
-            worker.revision_id() == one.revision_id()
-                && worker.spec.description.caching.layout == one.spec.description.caching.layout
+            worker.revision_id() == one.revision_id() && layout_of(worker).is_none_or(|own| Some(own) == layout)
         };
         let has_run_salts = target.pools().any(|pool| pool.has_run_salts);
         let has_one_salt = others.all(is_alike)

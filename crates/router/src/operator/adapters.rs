@@ -88,13 +88,14 @@ async fn serve_operator(
         uri.query().unwrap_or_default(),
         unload.then_some(&request.lora_name),
     )?;
+    let is_reload = pool.adapter(&request.lora_name).is_some();
     let keep = |body: &[u8]| {
         let is_kept = operator.cluster.memory.set_adapter(KeptAdapter {
             pool: pool.name.clone(),
             name: request.lora_name.clone(),
             request: String::from_utf8_lossy(body).into_owned(),
             at_ms: crate::runtime::now_ms(),
-            is_reload: pool.adapter(&request.lora_name).is_some(),
+            is_reload,
         });
         operator.load_sync.send_notes(findings::notes(operator));
         operator.cluster.rebuild();
@@ -103,7 +104,7 @@ async fn serve_operator(
     if unload {
         // Record the unload first, so that no router loads the adapter again.
         keep(b"");
-    } else if request.load_inplace == true {
+    } else if is_reload && request.load_inplace == true {
         // The engines change at different times, so the earlier blocks end now.
         let mut known = operator.cluster.memory.adapters().into_iter();
         let known = known.find(|known| known.pool == pool.name && known.name == request.lora_name);
