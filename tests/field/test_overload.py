@@ -4,10 +4,11 @@ import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from client import connect, get, post
 from mock_engine import MockEngine, Reply
 from roles import Role
-from testkit import Port
+from testkit import Port, wait_until
 from predictions import tokens
 
 SLOW_PREFILL = {"speed": 0.1}
@@ -213,6 +214,19 @@ def test_class_reaches_vllm_as_a_header_in_the_messages_api(today):
     body = {"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}
     assert post(f"{router.url}/v1/messages", body, {"x-cairn-class": "low", "x-vllm-priority": "-99"}).status == 200
     assert [sent.headers["x-vllm-priority"] for sent in engine.seen if sent.path == "/v1/messages"] == ["5"]
+
+
+@pytest.mark.parametrize("deadline_ms", [30, 300])
+def test_deadline_in_seconds_is_named(today, deadline_ms):
+    router = today.router([MockEngine()], queue={"deadline_ms": deadline_ms})
+    assert ("queue.deadline_ms" in router.role.text()) == (deadline_ms == 30)
+
+    def found():
+        return [each["problem"] for each in router.status()["findings"] if each["check"] == "deadline"]
+
+    assert not found()
+    assert {router.complete({"model": "m", "prompt": [token] * 20_000}).status for token in range(4)} == {429}
+    assert f"queue.deadline_ms allows {deadline_ms / 1_000} s" in wait_until("the finding", found)[0]
 
 
 def test_settings_without_effect_are_named(today):

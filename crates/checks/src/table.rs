@@ -317,6 +317,14 @@ checks! {
             threshold: format!("A request has waited for {}.", time(limit::NOTABLE_WAIT)),
             remedy: "Unless this is a burst, add engines. The finding says how many are missing.",
         }
+        Deadline = "deadline" [Warning] {
+            meaning: "Requests get status 429, because their first tokens would miss a [deadline](queue.md#deadlines-and-limits).",
+            threshold: format!(
+                "`queue.deadline_ms` is set, and at least {} requests, and {} % of all, were rejected for a deadline in the last {}.",
+                limit::FAILED_RESPONSES_MIN, limit::FAILED_RESPONSES_PERCENT_MIN, time(limit::RESPONSES_JUDGED_FOR)
+            ),
+            remedy: "Raise `queue.deadline_ms`, which is in milliseconds. Add engines if they are busy.",
+        }
         ShareExceeded = "share_exceeded" [Warning] {
             meaning: "A class or tenant has recently got status 429, because it [keeps too many requests open](queue.md#shares-of-a-routers-limits).",
             remedy: "Have that client keep fewer requests open, or raise the limit that the finding names.",

@@ -5,6 +5,9 @@ use cairn_telemetry::ConfigWarning;
 
 use super::{Config, TenantConfig, routing_policy};
 
+/// Even an idle engine needs about this time for an ordinary prompt.
+const DEADLINE_MS_MIN: u64 = 100;
+
 impl Config {
     /// Gives pools with wrong options a policy that works, and returns the warnings about the pools and the queue.
     pub(crate) fn correct_sections(&mut self) -> Vec<ConfigWarning> {
@@ -90,7 +93,14 @@ fn of_queue(config: &Config) -> impl Iterator<Item = ConfigWarning> {
     ];
     let found = checks.into_iter().filter(|check| check.0);
     let found = found.map(|(_, field, (problem, remedy))| ConfigWarning::new(field, problem, remedy));
-    found.chain(missing_classes(config))
+    let is_too_short = (1..DEADLINE_MS_MIN).contains(&queue.deadline_ms) && queue.enabled && has_kv;
+    let too_short = is_too_short.then(|| {
+        let problem = "is so short that only the shortest prompts won't get status 429";
+        let remedy = "give the time in milliseconds, such as 30000 for 30 s";
+        // Not `costly`, which fails an apply: such a deadline can suit embeddings.
+        ConfigWarning::new("queue.deadline_ms", problem, remedy)
+    });
+    found.chain(too_short).chain(missing_classes(config))
 }
 
 /// A batch job whose class is missing competes with chat, or gets the SLOs of the chat.

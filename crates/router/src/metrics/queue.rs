@@ -55,6 +55,8 @@ pub(crate) struct QueueMetrics {
     pub bytes: Family<PoolLabel, Gauge>,
     pub wait_seconds: Histogram,
     exits: Family<PoolReason, Counter>,
+    /// The exits for a deadline in all pools. Only findings read this.
+    pub missed_deadlines: Counter,
     pub saturation: Family<PoolLabel, Gauge<f64, AtomicU64>>,
     pub engines_needed: Family<PoolReason, Gauge<f64, AtomicU64>>,
     pub engines_needed_by_role: Family<PoolRole, Gauge<f64, AtomicU64>>,
@@ -65,6 +67,7 @@ impl QueueMetrics {
     pub(crate) fn count_exit(&self, pool: &str, left: Left) {
         let (reason, pool) = (left.as_str(), PoolLabel::of(pool));
         self.exits.get_or_create(&PoolReason { reason, pool }).inc();
+        self.missed_deadlines.inc_by((left == Left::Deadline).into());
     }
 
     pub(crate) fn new(r: &mut Registry) -> Self {
@@ -99,6 +102,7 @@ impl QueueMetrics {
                  Not sent: deadline, shed, queue_full, no_worker, quarantined, client_timeout, client_left",
                 Family::default(),
             ),
+            missed_deadlines: Counter::default(),
             saturation: add(
                 r,
                 "saturation",

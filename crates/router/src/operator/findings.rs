@@ -32,6 +32,7 @@ use cairn_checks::thresholds::{FAILED_RESPONSES_MIN, FAILED_RESPONSES_PERCENT_MI
 use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
 use cairn_routing::Condition;
 use cairn_routing::thresholds::FAULTS_AMONG;
+use prometheus_client::metrics::counter::Counter;
 use serde_json::{Value, json};
 
 use crate::config::{Config, QueueConfig};
@@ -56,7 +57,7 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
     loop {
         {
             let mut responses = operator.recent.responses.lock();
-            responses.push_back((operator.metrics.answered.get(), operator.metrics.failed.get()));
+            responses.push_back(response_counts(&operator));
             if responses.len() as u64 > INTERVALS_JUDGED {
                 responses.pop_front();
             }
@@ -143,7 +144,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     let queue = operator.cluster.live.queue();
     configuration::check(operator, &mut findings);
-    of_responses(operator, &mut findings);
+    of_responses(operator, &queue, &mut findings);
     of_quarantine(operator, &mut findings);
     limits::check_shares(operator, &mut findings);
     watched_files::check(&mut findings);
@@ -252,13 +253,28 @@ fn find(operator: &Operator) -> Vec<Finding> {
     findings.all
 }
 
-fn of_responses(operator: &Operator, findings: &mut Findings) {
-    let (answered, failed) = operator.recent.responses.lock().front().copied().unwrap_or_default();
-    let (answered, failed) = (
-        operator.metrics.answered.get() - answered,
-        operator.metrics.failed.get() - failed,
-    );
-    if failed >= FAILED_RESPONSES_MIN && failed * 100 >= answered * FAILED_RESPONSES_PERCENT_MIN {
+/// All responses, the failed ones, and the rejections for a deadline.
+fn response_counts(operator: &Operator) -> [u64; 3] {
+    let metrics = &operator.metrics;
+    [&metrics.answered, &metrics.failed, &metrics.queue.missed_deadlines].map(Counter::get)
+}
+
+fn of_responses(operator: &Operator, queue: &QueueConfig, findings: &mut Findings) {
+    let before = operator.recent.responses.lock().front().copied().unwrap_or_default();
+    let now = response_counts(operator);
+    let [answered, failed, late] = [0, 1, 2].map(|at| now[at] - before[at]);
+    let are_many = |count: u64| count >= FAILED_RESPONSES_MIN && count * 100 >= answered * FAILED_RESPONSES_PERCENT_MIN;
+
+    if queue.deadline_ms > 0 && are_many(late) {
+        let problem = format!(
+            "{late} of the router's {answered} responses of the last minute had status 429 for a deadline, and queue.deadline_ms \
+             allows {} s for a first token",
+            Duration::from_millis(queue.deadline_ms).as_secs_f64()
+        );
+        let change = "raise queue.deadline_ms, which is in milliseconds, or add engines if they are busy";
+        findings.add(WARNING, Check::Deadline, problem, change);
+    }
+    if are_many(failed) {
         let problem = format!("{failed} of the router's {answered} responses of the last minute failed or were cut");
         findings.add(
             ERROR,

@@ -17,8 +17,8 @@ pub(crate) use events::Events;
 pub(crate) struct Recent {
     /// Changes of the fleet.
     pub events: Events,
-    /// All responses and failed ones since the start, at each of the last seconds.
-    pub responses: parking_lot::Mutex<std::collections::VecDeque<(u64, u64)>>,
+    /// All responses, the failed ones and the rejections for a deadline since the start, at each of the last seconds.
+    pub responses: parking_lot::Mutex<std::collections::VecDeque<[u64; 3]>>,
     /// Why adapters couldn't be loaded again, by the engine's URL and the adapter's name, with the time of the attempt.
     pub adapter_failures: parking_lot::Mutex<std::collections::BTreeMap<(String, String), (Instant, String)>>,
     /// The latest findings about requests that bypass the routers.
