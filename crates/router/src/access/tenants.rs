@@ -106,6 +106,11 @@ impl Tenants {
         self.count() > 1
     }
 
+    pub(crate) fn named(&self, name: &str) -> Option<Arc<TenantConfig>> {
+        let table = self.0.load();
+        table.by_name.get(name).map(|at| Arc::clone(&table.tenants[*at].config))
+    }
+
     /// Whether a tenant with another secret has access to what `own` uses. `grants` says that of a limited tenant's models.
     pub(crate) fn has_rival(&self, own: &TenantConfig, grants: impl Fn(&[String]) -> bool) -> bool {
         let table = self.0.load();

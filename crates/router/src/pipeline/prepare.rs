@@ -9,6 +9,7 @@ pub(crate) mod own_names;
 pub(crate) mod parse;
 pub(crate) mod permission;
 mod prompts;
+mod ranking;
 pub(crate) mod read;
 pub(crate) mod routing_request;
 pub(crate) mod salt_need;
@@ -174,7 +175,8 @@ pub(crate) struct Parsed {
     pub claim: cairn_routing::Claim,
     /// The request's own SLOs, which override the pool's.
     pub own_targets: TargetsConfig,
-    /// The name of the class that the body's `service_tier` selects.
+    /// The body's `service_tier`, and the name of the class that it selected at the arrival.
+    pub tier: Option<String>,
     pub tier_class: Option<String>,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
     pub priority: Option<Option<i32>>,

@@ -128,6 +128,12 @@ impl Place {
         self.reason
     }
 
+    /// Takes the request out of the queue. Returns `false` if its turn has come already.
+    pub(crate) fn withdraw(&self) -> bool {
+        let routing = &self.queue.chooser.routing;
+        routing.lock().withdraw(routing.now(), self.id)
+    }
+
     /// Waits until the request leaves the queue. Can be cancelled and called again.
     pub(crate) async fn leave(&mut self) -> Result<Decision, ApiError> {
         let stopped = |_| ApiError::unavailable("draining", "this router has stopped; retry the request");
@@ -139,8 +145,7 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let routing = &self.queue.chooser.routing;
-        routing.lock().withdraw(routing.now(), self.id);
+        self.withdraw();
         self.queue.waiters.lock().remove(&self.id);
     }
 }

@@ -35,6 +35,8 @@ use timeouts::Timeouts;
 
 /// Time between two looks for an engine.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two comparisons of a queued request's claim with the settings in force.
+const RANKING_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause for a client whose request has outlived its TTL.
 const RETRY_AFTER_TTL: Micros = Micros::from_ms(1_000);
 
@@ -297,13 +299,22 @@ impl WaitingRoom {
                     };
                     (offered, Some(due))
                 }
-                Stage::Queued(request, mut place) => {
-                    let leaving = tokio::time::timeout_at(until.into(), place.leave());
+                Stage::Queued(mut request, mut place) => {
+                    let time = until.saturating_duration_since(Instant::now()).min(RANKING_INTERVAL);
+                    let leaving = tokio::time::timeout(time, place.leave());
                     let left = unless_aborted(exchange, seat.pool(), leaving).await;
                     let left = left.unwrap_or_else(|| Ok(Err(aborted(waiting.endpoint, &request.body))));
                     let waited = seat.note(place.reason(), &mut exchange.journal);
                     let offered = match left {
-                        Err(_) => Offered::Queued(request, place),
+                        Err(_) => {
+                            self.preparer.renew_ranking(&mut request);
+                            if seat.set_claim(request.parsed.claim) && place.withdraw() {
+                                drop(place);
+                                Box::pin(self.offer_prepared(request, Some(waited), exchange)).await
+                            } else {
+                                Offered::Queued(request, place)
+                            }
+                        }
                         Ok(Err(error)) if error.pool.is_some() && self.follow_name(seat) => {
                             Box::pin(self.offer(request.into(), Some(waited), exchange)).await
                         }
@@ -330,6 +341,7 @@ impl WaitingRoom {
                 (Offered::Queued(request, place), _) => {
                     seat.move_to(&request.routing.pool.name);
                     seat.queued(place.id());
+                    seat.set_claim(request.parsed.claim);
                     Stage::Queued(request, place)
                 }
                 (Offered::Failed(_, error), _) if error.pool.is_none() => return Err(seat.fail(error)),
@@ -509,14 +521,17 @@ impl WaitingRoom {
         exchange.targets = Some(request);
     }
 
-    /// Offers a request to the routing core. `waited` is the request's wait for an engine.
+    /// Offers a request to the routing core. `waited` is the request's wait so far.
     async fn offer(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
         let options = ExplainOptions::default();
         let journal = Some(&mut exchange.journal);
-        let mut request = match self.preparer.prepare(request, &options, journal).await {
-            Ok(request) => request,
-            Err(failed) => return Offered::Failed(failed.0, failed.1),
-        };
+        match self.preparer.prepare(request, &options, journal).await {
+            Ok(request) => self.offer_prepared(request, waited, exchange).await,
+            Err(failed) => Offered::Failed(failed.0, failed.1),
+        }
+    }
+
+    async fn offer_prepared(&self, mut request: Prepared, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
         exchange.journal.prompt_tokens(request.routing.prompt_tokens);
         let fleet = match self.preparer.refresh(&mut request, &mut exchange.journal).await {
             Ok(fleet) => fleet,

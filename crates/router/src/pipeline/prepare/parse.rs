@@ -55,6 +55,7 @@ impl Preparer {
             claim,
             own_targets,
             tier_class: tier_class.map(str::to_owned),
+            tier: fields.service_tier.as_deref().map(str::to_owned),
             priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
             endpoint,
             model,

@@ -279,6 +279,17 @@ impl Seat {
         self.claim
     }
 
+    /// Replaces the claim of a request that is queued. Returns whether that is a change.
+    pub(super) fn set_claim(&mut self, claim: Claim) -> bool {
+        if std::mem::replace(&mut self.claim, claim) == claim {
+            return false;
+        }
+        if let Some(entry) = self.register.state.lock().seats.get_mut(&self.number) {
+            entry.group.class = claim.class;
+        }
+        true
+    }
+
     pub(super) fn waited(&self) -> Duration {
         self.since.elapsed()
     }
