@@ -92,6 +92,9 @@ pub struct Inputs {
     pub freed_tokens: u64,
     /// KV tokens that waiting requests of clients that bypass the routers need, in addition to `queued_tokens`.
     pub unexplained_tokens: u64,
+    /// Set if the running requests leave no slot or too little memory: the time for which a wait for them has already lasted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_for_us: Option<Micros>,
     /// Whether the worker's load report is stale while another candidate's is fresh.
     pub stale: bool,
     /// Number of this router's decisions since the worker was last chosen, at most [`NEVER_CHOSEN`].
@@ -473,10 +476,15 @@ impl Inputs {
     fn queue_us(&self, new_tokens: u32) -> u64 {
         let ahead = self.prefills_ahead_us();
         let steps = self.step_wait_us().saturating_add(self.steps_us(self.queued_tokens));
-        let slots = self.slot_wait_us();
         let stale = if self.stale { STALE_REPORT_US } else { 0 };
-        let memory = self.memory_wait_us(new_tokens);
-        sum([ahead, steps, slots, memory, stale, self.adapter_slot_us])
+        sum([ahead, steps, self.room_wait_us(new_tokens), stale, self.adapter_slot_us])
+    }
+
+    /// Time until a slot and KV memory are free. The estimate assumes responses of the usual length. If the wait has outlasted it,
+    /// they are longer, and the wait probably lasts as long again.
+    fn room_wait_us(&self, new_tokens: u32) -> u64 {
+        let expected_us = sum([self.slot_wait_us(), self.memory_wait_us(new_tokens)]);
+        expected_us.max(self.full_for_us.unwrap_or_default().0)
     }
 
     fn slot_wait_us(&self) -> u64 {
@@ -543,9 +551,8 @@ impl Inputs {
     #[must_use]
     pub fn decode_us(&self) -> u64 {
         let steps = self.step_us.saturating_sub(self.speeds.step_us).into();
-        let slots = self.slot_wait_us();
-        let memory = self.memory_wait_us(self.prompt_tokens.saturating_sub(self.gpu_tokens));
-        sum([steps, slots, memory, self.adapter_slot_us, self.slowdown_us])
+        let room = self.room_wait_us(self.prompt_tokens.saturating_sub(self.gpu_tokens));
+        sum([steps, room, self.adapter_slot_us, self.slowdown_us])
     }
 
     /// Time to transfer the part of the prompt's KV that this decode worker doesn't have.

@@ -122,8 +122,7 @@ impl Decision {
 
     /// Whether an eligible worker has no request in flight.
     pub(crate) fn has_idle_worker(&self) -> bool {
-        let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
-        eligible.any(|candidate| candidate.inputs.in_flight == 0)
+        self.candidates().iter().any(Candidate::is_idle)
     }
 
     /// The most tokens of the prompt that a worker has cached. Neither a move to another worker nor low trust in a

@@ -124,7 +124,7 @@ pub struct DecisionRecord {
 }
 
 /// The version that this release writes and verifies. It rises once in each release that changes a field or a rule.
-pub const RECORD_VERSION: u32 = 18;
+pub const RECORD_VERSION: u32 = 19;
 
 /// The avoided and the slow pairs that a selection has looked up. A pool may have a million pairs, but a selection
 /// combines only a few prefill workers with the decode workers.

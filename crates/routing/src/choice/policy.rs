@@ -265,6 +265,13 @@ pub struct Candidate {
     pub terms: Terms,
 }
 
+impl Candidate {
+    /// Whether the worker is eligible, and has no request in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.ineligible_reason.is_none() && self.inputs.in_flight == 0
+    }
+}
+
 /// Why a worker was chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]

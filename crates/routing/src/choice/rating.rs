@@ -243,6 +243,7 @@ impl<'a> Rater<'a> {
             ));
         }
         complete_pairs(&mut candidates, &doubted);
+        count_own_wait(&mut candidates, self.input.slos.waited);
         if let Some((keeper, previous)) = requirements.keeper.zip(conversation) {
             move_if_cached(keeper, &previous, &mut candidates);
         }
@@ -326,6 +327,9 @@ impl<'a> Rater<'a> {
         unreserved += worker.ahead;
         let load_penalty_percent = self.load_penalty_percent(worker, cached.gpu);
         let may_fetch = cached.tokens() > cached.gpu;
+        let request = self.input.request;
+        let new_tokens = (request.prompt_tokens - request.guessed_tokens()).saturating_sub(cached.gpu);
+        let is_full = load.is_full(state.slots, state.facts.capacity_tokens, new_tokens);
         Inputs {
             prompt_tokens: self.input.request.prompt_tokens,
             expected_output: self.output_tokens,
@@ -353,6 +357,7 @@ impl<'a> Rater<'a> {
             // Excludes the tokens that `queued_tokens` already counts for the same requests.
             unexplained_tokens: u64::from(load.unexplained_waiting)
                 * freed_tokens.saturating_sub(self.typical.tokens.0),
+            full_for_us: is_full.then(|| self.input.ledger.without_turnover(self.input.now, slot)),
             stale: self.has_fresh_report && load.report_age.is_none(),
             since_chosen: self.decisions_since(state.last_chosen),
             // Other clients' requests were prefills not long ago.
@@ -555,6 +560,17 @@ fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     let running = load.in_flight().saturating_sub(load.waiting());
     let used = facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
     used.checked_div(u64::from(running)).unwrap_or(0)
+}
+
+/// Next to an idle worker, a request waits for a full one in the router. That wait counts too, because other requests may take all
+/// that the full worker frees. So the request moves once it has waited for as long as the move costs.
+fn count_own_wait(candidates: &mut [Candidate], waited: Micros) {
+    if candidates.iter().any(Candidate::is_idle) {
+        for c in candidates.iter_mut().filter(|c| c.inputs.full_for_us.is_some()) {
+            c.inputs.full_for_us = c.inputs.full_for_us.max(Some(waited));
+            c.terms = c.inputs.terms();
+        }
+    }
 }
 
 /// Lets a role without an eligible worker use last resorts, if no worker could serve the whole request (INV-10).

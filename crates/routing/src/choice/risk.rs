@@ -19,6 +19,7 @@ const REFUSAL_US: u64 = 1_000_000_000_000;
 /// The SLOs of a request at the moment of a decision.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RequestSlos {
+    pub(crate) waited: Micros,
     /// Time left until the TTFT SLO; 0 if there is no such SLO, or after a miss.
     pub(crate) left: Micros,
     /// Time left until the deadline, if any.
@@ -51,6 +52,7 @@ impl RequestSlos {
         let limit = request.max_output;
         let class = claim.class;
         Self {
+            waited,
             left: claim.ttft_slo.unwrap_or_default().since(waited),
             // A retry is never rejected for the deadline.
             deadline: if claim.is_retry {

@@ -100,9 +100,8 @@ pub(super) struct Classes {
     /// The requests of each class that waited in all routers at the last update.
     waiting: BTreeMap<i32, u64>,
     updated: Option<Micros>,
-    /// The class of the pool's first request, and whether any router has had another class since.
-    first: Option<i32>,
-    pub(super) has_had_several: bool,
+    /// Whether any router has had a background request for the pool.
+    pub(super) has_had_job: bool,
 }
 
 impl Fleet {
@@ -116,9 +115,9 @@ impl Fleet {
         let key = ClassKey::of(dispatch.claim);
         if key.is_background() {
             pool.loans.served = request.sent;
+            pool.classes.has_had_job = true;
         }
         let classes = &mut pool.classes;
-        classes.note(key.class);
         let responses = classes.responses.entry(key.class).or_default();
         responses.lengths.on_sent(request.sent);
         let output = responses.lengths.expected(request.limit, capacity_tokens);
@@ -287,18 +286,16 @@ impl Fleet {
         waiting.into_iter().flatten().map(|(_, requests)| requests).sum()
     }
 
-    /// This router, and the others that have requests of a class for a pool. In a pool with one class, the others don't count.
-    pub(crate) fn routers_of_class(&self, pool: &str, class: i32) -> u64 {
-        let Some(pool) = self.pools.get(pool).filter(|pool| pool.classes.has_had_several) else {
-            return 1;
-        };
-        let is_active = |load: &ClassLoad| load.class == class && (load.waiting > 0 || load.running > 0);
-        let others = pool
-            .classes
-            .remote
-            .values()
-            .filter(|(_, loads)| loads.iter().any(is_active));
-        1 + others.count() as u64
+    pub(crate) fn has_had_job(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.classes.has_had_job)
+    }
+
+    /// This router, and the others that have background requests for a pool.
+    pub(crate) fn routers_with_jobs(&self, pool: &str) -> u64 {
+        let Some(pool) = self.pools.get(pool) else { return 1 };
+        let is_active = |load: &ClassLoad| load.is_background() && (load.waiting > 0 || load.running > 0);
+        let frames = pool.classes.remote.values();
+        1 + frames.filter(|(_, loads)| loads.iter().any(is_active)).count() as u64
     }
 
     /// `None` if the class leaves no headroom on the worker. A prefill worker frees its slots within a few steps.
@@ -354,10 +351,6 @@ impl ClassResponses {
 }
 
 impl Classes {
-    fn note(&mut self, class: i32) {
-        self.has_had_several |= *self.first.get_or_insert(class) != class;
-    }
-
     pub(super) fn remote_needs(&self) -> impl Iterator<Item = Need> {
         let loads = self.remote.values().flat_map(|(_, loads)| loads);
         loads.filter_map(|load| load.need)
@@ -400,7 +393,7 @@ impl Classes {
         }
         let mut loads = loads.to_vec();
         for load in &mut loads {
-            self.note(load.class);
+            self.has_had_job |= load.is_background();
             load.peaks.truncate(MAX_WORKERS_PER_FRAME);
             load.peaks.retain(|(_, tokens)| (1..PEAK_TOKENS_MAX).contains(tokens));
             for (worker, tokens) in &load.peaks {

@@ -15,9 +15,7 @@ const USUAL_TOKENS: f64 = 256.0;
 impl WorkerState {
     /// The slack that a request of this class must respect on the worker.
     pub(crate) fn slack_budget(&self, class: i32, slot: Slot, ledger: &Ledger) -> SlackBudget {
-        let mut slack_budget = SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds);
-        slack_budget.pause = ledger.pause(slot, class);
-        slack_budget
+        SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds)
     }
 
     /// Brings the slack of the worker's responses up to date.
@@ -65,7 +63,7 @@ impl Fleet {
         }
         ledger.sum_up_group(slot);
         if let Some(state) = self.get(slot) {
-            ledger.review_stall_debts(now, slot, &state.speeds);
+            ledger.review_stall_debt(now, slot, &state.speeds);
         }
     }
 
@@ -131,18 +129,11 @@ impl Pool {
         if has_slack && self.expected.is_due(now) {
             self.expect(now, workers, ledger);
         }
-        if self.classes.has_had_several {
-            self.review_stall_debts(now, workers, ledger);
-        }
-    }
-
-    fn review_stall_debts(&self, now: Micros, workers: &[Option<WorkerState>], ledger: &mut Ledger) {
-        for &slot in &self.slots {
-            ledger.report_without_slo(slot);
+        for &slot in self.slots.iter().take_while(|_| self.classes.has_had_job) {
             if let Some(state) = &workers[slot.at()]
                 && ledger.ranks(&slot)[0] == slot
             {
-                ledger.review_stall_debts(now, slot, &state.speeds);
+                ledger.review_stall_debt(now, slot, &state.speeds);
             }
         }
     }

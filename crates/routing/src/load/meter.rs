@@ -104,6 +104,8 @@ pub(crate) struct Meter {
     sums: Reading,
     /// Decoding sequences and their context tokens since the last change.
     batch: (f64, f64),
+    /// The last time at which a response began or ended, by the reservations or by a report.
+    pub(crate) batch_changed: Micros,
     expert_sequences: f64,
     /// Prefill work of other routers that is in the sums, but hasn't been done.
     others_backlog: f64,
@@ -138,6 +140,9 @@ impl Meter {
             prefill_tokens: self.sums.prefill_tokens,
             ..self.read(now)
         };
+        if self.batch != (sequences, context) {
+            self.batch_changed = self.sums.at;
+        }
         (self.batch, self.others_backlog) = ((sequences, context), others_backlog as f64);
     }
 

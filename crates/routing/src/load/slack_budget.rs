@@ -1,6 +1,5 @@
 //! The SLOs that a request must respect on a worker: the SLOs of the same and of higher priority classes (ADR 26).
 
-use super::stall_debt::Pause;
 use crate::model::slack::{Harm, Slack};
 use crate::units::Sequences;
 use crate::{Load, Micros, Speeds};
@@ -24,8 +23,6 @@ pub(crate) struct SlackBudget {
     higher_late: u32,
     /// The tightest SLO of higher classes that run on the worker, or are expected there.
     pace: Option<Micros>,
-    /// Whether the class [owes](super::stall_debt) time without prefills to higher classes that have no TPOT SLO.
-    pub(crate) pause: Pause,
 }
 
 /// The misses that a delay counts as, by [`Slack::late`].

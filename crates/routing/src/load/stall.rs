@@ -48,9 +48,4 @@ impl DecodeStall {
     pub(crate) fn is_hidden(&self, work: u64, tokens: u64) -> bool {
         work <= self.beside.work.into() && tokens <= self.beside.tokens.into()
     }
-
-    /// Whether a prefill can begin next to those of other ranks.
-    pub(crate) fn is_shared(&self) -> bool {
-        self.is_hidden(1, 1)
-    }
 }

@@ -79,6 +79,8 @@ pub(crate) struct Footprint {
     pub(super) is_large: bool,
     /// Whether the prompt is long or large.
     pub(crate) is_bulky: bool,
+    /// Whether the worker is full, and another one is idle.
+    pub(super) has_idle_alternative: bool,
     /// Whether the prefill would stall the responses of a whole DP group.
     pub(crate) stalls_group: bool,
     /// The longest stall after the first token that the response can make up for; `None` if stalls don't matter.
@@ -128,6 +130,7 @@ impl Footprint {
             } else {
                 None
             },
+            has_idle_alternative: inputs.is_some_and(|i| i.full_for_us.is_some()) && choice.has_idle_worker(),
             stalls_group: computing.is_some_and(|c| c.inputs.group.is_some()),
             is_large: inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
             ..Self::default()

@@ -14,7 +14,6 @@ use super::reservations::QueueReservations;
 use super::view::WorkerView;
 use crate::choice::shortlist::SMALL_POOL;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
-use crate::load::stall_debt::Paused;
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::units::Prefills;
 use crate::{IneligibleReason, Micros};
@@ -86,6 +85,8 @@ pub(super) struct Precedence {
     /// Whether the request has waited for 30 s and uses the overdue share. Only such a request may spend the slack and the
     /// headroom of higher classes.
     pub(super) is_starved: bool,
+    /// See [`crate::Claim::is_background`].
+    pub(super) is_job: bool,
     /// Whether the request is confined to lent workers.
     pub(super) borrows: bool,
 }
@@ -198,11 +199,22 @@ impl AdmissionCheck<'_> {
             Obstacle::Responses
         } else if self.would_be_stalled() {
             Obstacle::OtherRanks
-        } else if self.prompt_exceeds_memory() || self.memory_is_promised() {
+        } else if self.is_full_next_to_idle(0) {
+            Obstacle::Slots
+        } else if self.prompt_exceeds_memory()
+            || self.memory_is_promised()
+            || self.is_full_next_to_idle(self.worker.capacity_tokens)
+        {
             Obstacle::Memory
         } else {
             return None;
         })
+    }
+
+    /// The request would wait in a full engine, from where it could no longer move to the idle worker. Without `capacity_tokens`, only slots count.
+    fn is_full_next_to_idle(&self, capacity_tokens: u64) -> bool {
+        let size = self.request.size;
+        size.has_idle_alternative && (self.worker.load).is_full(self.worker.slots, capacity_tokens, size.new_tokens)
     }
 
     /// The request is background, and the worker is neither lent nor shared with such prompts.
@@ -249,18 +261,14 @@ impl AdmissionCheck<'_> {
             && slack_budget.crowds_higher_class(load, speeds, size.sequences, size.context_tokens)
     }
 
-    /// The prefills of the request's class have had their share of a worker on which a higher class has responses without a TPOT SLO.
+    /// The request is a job's, and jobs have had their share of a worker on which a higher class has responses without a TPOT SLO.
     fn owes_higher_class(&self) -> bool {
-        let size = self.request.size;
-        let pause = self.worker.slack_budget.pause;
-        let is_paused = match pause.prefills {
-            Paused::None => false,
-            // By itself, the prompt would stall the group for longer.
-            Paused::NewStalls => !self.worker.stall().is_shared(),
-            Paused::LongerStalls => !self.worker.stall().is_hidden(size.work.max(1), size.new_tokens.into()),
-            Paused::All => true,
-        };
-        is_paused && self.computes_prompt() && (pause.binds_overdue || !self.request.precedence.is_starved)
+        let AdmissionRequest { size, precedence, .. } = self.request;
+        let pause = self.worker.pause;
+        precedence.is_job
+            && self.computes_prompt()
+            && (pause.binds_overdue || !precedence.is_starved)
+            && pause.binds(&self.worker.stall(), size.work, size.new_tokens.into())
     }
 
     /// The prefill would put any response of a higher class at risk, or more responses of the same class than the

@@ -442,6 +442,7 @@ impl Queue {
         Precedence {
             class: entry.claim.class,
             is_starved: exit == Exit::Overdue && now.since(entry.arrived) >= PATIENCE,
+            is_job: entry.claim.is_background(),
             borrows: entry.size.borrowing_tokens > 0,
         }
     }

@@ -14,6 +14,7 @@ use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
 use crate::load::slack_budget::SlackBudget;
 use crate::load::stall::DecodeStall;
+use crate::load::stall_debt::Pause;
 use crate::{Claim, IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
 #[derive(Clone, Copy)]
@@ -45,6 +46,8 @@ pub(super) struct WorkerView {
     /// Whether that number is only the first probe of a greater depth.
     pub(super) has_first_probe: bool,
     pub(super) slack_budget: SlackBudget,
+    /// Binds only jobs.
+    pub(super) pause: Pause,
     /// `None` unless a higher class has a TTFT SLO.
     pub(super) headroom: Option<WorkerHeadroom>,
     /// See [`WorkerState::kept`].
@@ -115,6 +118,7 @@ impl<'a> View<'a> {
             has_first_probe: self.ledger.has_first_probe(slot),
             capacity_tokens: state.facts.capacity_tokens,
             slack_budget: state.slack_budget(class, slot, self.ledger),
+            pause: self.ledger.pause(slot, class),
             headroom: self.fleet.headroom(state, class),
             kept: state.kept,
             starves_background: state.kept.is_some() && self.fleet.starves_background(self.now, &state.facts.pool),

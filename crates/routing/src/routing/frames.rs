@@ -67,6 +67,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
             load = load.without_slow_uploads();
         }
         let own = load.own;
+        let has_job = routing.fleet.has_had_job(&state.facts.pool);
         let done = load.head_done_work(&state.speeds);
         Some(RemoteReservation {
             worker: id_of(slot)?,
@@ -81,7 +82,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
             sent_work,
             context_tokens: own.context_tokens,
             coming_tokens: own.coming_tokens,
-            slack: routing.ledger.own_slack(slot).to_vec(),
+            slack: routing.ledger.own_slack(slot, has_job),
         })
     });
     let untold = routing.caches.approximate.take_untold(MAX_FRAME_KEYS);

@@ -190,14 +190,13 @@ impl Routing {
         let speeds = &self.fleet.get(sending.prefill)?.speeds;
         let charged = ChargedPrompt {
             class: slos.class,
+            is_job: slos.is_background,
             size,
             is_hidden: !request.streamed && decodes_here,
             is_overdue: dispatch.is_some_and(|dispatch| dispatch.exit == Exit::Overdue),
-            routers: self.fleet.routers_of_class(request.pool, slos.class),
-            ttft: (now.since(dispatch.map_or(now, |dispatch| dispatch.arrived))).plus(choice.terms.ttft()),
-            ttft_slo: dispatch.and_then(|dispatch| dispatch.claim.ttft_slo),
+            routers: self.fleet.routers_with_jobs(request.pool),
         };
-        self.ledger.add_stall_debt(now, sending.prefill, speeds, &charged);
+        self.ledger.add_stall(now, sending.prefill, speeds, &charged);
         let prefill = self.ledger.reserve(now, sending.prefill, demand)?;
         self.fleet.note_prefill(now, sending.prefill, size);
         let decode = (sending.decode).and_then(|slot| {

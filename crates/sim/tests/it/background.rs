@@ -8,7 +8,7 @@ use crate::world::{Request, Settings, World, keys, seconds};
 const TOKEN: Micros = Micros::from_ms(30);
 
 /// The share of the interactive responses that meet the TPOT SLO, and the number of batch requests that were served.
-fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Micros) -> (f64, usize) {
+fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> (f64, usize) {
     let mut world = World::new(&Settings {
         routers,
         ..Settings::default()
@@ -42,7 +42,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Micros) -> (f64, us
             40 + second * 37 % 300,
             Claim {
                 class: 10,
-                tpot_slo: Some(tpot_slo),
+                tpot_slo,
                 ..Claim::default()
             },
         ));
@@ -65,13 +65,12 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Micros) -> (f64, us
     (in_time.count() as f64 / 130.0, batch.count())
 }
 
-/// The control has an SLO that no response misses, because the job also pauses for responses without one.
-/// For that, the job, which has class 0, may lose two thirds of its throughput.
+/// The job, which has class 0, may lose two thirds of its throughput.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn batch_job_leaves_interactive_responses_their_pace() {
     for (routers, shape) in [(1, [12_000, 50]), (1, [1_500, 600]), (2, [4_000, 200])] {
-        let (without, with) = (run(routers, shape, seconds(3_600)), run(routers, shape, TOKEN));
+        let (without, with) = (run(routers, shape, None), run(routers, shape, Some(TOKEN)));
         assert!(
             without.0 < 0.5 && with.0 > 0.85 && 3 * with.1 > without.1,
             "{shape:?}: {without:?} {with:?}"

@@ -5,6 +5,7 @@ mod background;
 mod depth;
 mod determinism;
 mod flood;
+mod full_engines;
 mod headroom;
 mod health;
 mod herd;

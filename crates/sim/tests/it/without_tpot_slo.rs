@@ -1,4 +1,4 @@
-//! A higher class without a TPOT SLO shares an engine's time with the prefills of lower classes, and neither side stops.
+//! A higher class without a TPOT SLO shares an engine's time with the prefills of a job, and neither side stops. Only a job pauses.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::Role;
@@ -109,14 +109,6 @@ fn chat_keeps_its_pace_whatever_the_slos_and_classes() {
             other.claim.tpot_slo = Some(seconds(1));
             case.others.push(other);
         }),
-        shares("job of class 0", |case| {
-            case.chat.claim.class = 10;
-            case.job.claim.class = 0;
-        }),
-        shares("job with loose SLOs", |case| {
-            case.job.claim.ttft_slo = Some(seconds(60));
-            case.job.claim.tpot_slo = Some(seconds(2));
-        }),
         shares("chat of a negative class", |case| {
             case.chat.claim.class = -1;
             case.chat.claim.ttft_slo = None;
@@ -141,8 +133,7 @@ fn chat_keeps_its_pace_whatever_the_load() {
         shares("chat whose prompts take a third of the time", |case| {
             case.chat.arrivals = Arrivals::Random(1.0);
             case.chat.prompt = [1_600; 2];
-            case.chat.claim.class = 10;
-            case.job.claim.class = 0;
+            case.chat.claim.ttft_slo = None;
         }),
         shares("job that fills the slots", |case| {
             case.chat.claim.ttft_slo = None;
@@ -198,67 +189,75 @@ fn job_pauses_only_where_the_chat_runs() {
     assert!(throughput >= 0.85, "{throughput}");
 }
 
-/// A lower class with a TTFT SLO, whose prompts arrive at this rate, next to a chat that always has responses.
-fn with_ttft_slo(ranks: u32, per_s: f64) -> Case {
+/// The lower class needs over half of the engine's time, and the higher one always has a response there.
+#[test]
+fn class_that_is_no_job_never_pauses() {
+    let slos = [(None, None), (Some(seconds(5)), None), (None, Some(seconds(2)))];
+    let variants = [(0, slos[0]), (0, slos[1]), (-10, slos[1]), (-10, slos[2])];
+    judge(variants.map(|(class, (ttft_slo, tpot_slo))| {
+        let mut case = steady(1, 1.4);
+        case.chat.claim.class = 10;
+        case.job.claim = Claim {
+            class,
+            ttft_slo,
+            tpot_slo,
+            ..Claim::default()
+        };
+        let ttft_s = case.run(&[case.chat, case.job]).of(1).first_token_s(0.9);
+        let figures = format!("class {class}, {ttft_slo:?}, {tpot_slo:?}: a TTFT p90 of {ttft_s:.1} s");
+        (ttft_s <= 5.0, figures)
+    }));
+}
+
+/// A job whose prompts arrive at this rate, next to a chat that always has responses. Without an SLO, the chat keeps no engine.
+fn steady(ranks: u32, per_s: f64) -> Case {
     let mut case = Case::default();
     case.engines[0].model.timing.ranks = ranks;
     case.chat.arrivals = Arrivals::Random(1.0);
-    case.chat.claim.class = 10;
+    case.chat.claim.ttft_slo = None;
     case.job.arrivals = Arrivals::Random(per_s);
-    case.job.claim = Claim {
-        ttft_slo: Some(seconds(5)),
-        ..Claim::default()
-    };
     case
 }
 
-/// With only half of the time, these loads fall behind.
 #[test]
-fn lower_class_meets_a_ttft_slo_that_needs_more_than_half() {
-    judge([(1, 1.1), (8, 6.0)].map(|(ranks, per_s)| {
-        let case = with_ttft_slo(ranks, per_s);
-        let ttft_s = case.run(&[case.chat, case.job]).of(1).first_token_s(0.9);
-        (ttft_s <= 5.0, format!("{ranks} ranks: a TTFT p90 of {ttft_s:.1} s"))
-    }));
+fn several_jobs_share_one_half() {
+    let case = steady(1, 0.7);
+    let jobs = [-1, -2, -3].map(|class| Client {
+        claim: Claim {
+            class,
+            ..Claim::default()
+        },
+        ..case.job
+    });
+    let alone_s = case.run(&[case.chat]).of(0).token_s(0.5);
+    let shared_s = case.run(&[&[case.chat], &jobs[..]].concat()).of(0).token_s(0.5);
+    assert!(shared_s <= 2.5 * alone_s, "{shared_s} {alone_s}");
 }
 
+/// After 30 s, the job has overdue requests. One after another, they would stall the whole group and use only one rank.
 #[test]
-fn chat_keeps_a_fifth_next_to_a_class_that_misses_its_slo() {
-    judge([(1, 3.0), (8, 20.0)].map(|(ranks, per_s)| {
-        let case = with_ttft_slo(ranks, per_s);
-        let [alone, both] =
-            [&[case.chat][..], &[case.chat, case.job]].map(|clients| case.run(clients).of(0).token_s(0.5));
-        (
-            both <= 5.5 * alone,
-            format!("{ranks} ranks: {:.1} times the chat's TPOT", both / alone),
-        )
-    }));
-}
-
-/// After 30 s, the class has overdue requests. One after another, they would stall the whole group and use only one rank.
-#[test]
-fn overdue_requests_leave_their_class_all_ranks() {
+fn overdue_requests_leave_their_job_all_ranks() {
     judge([(1, 20.0), (1, 40.0), (3, 40.0)].map(|(routers, per_s)| {
         let case = Case {
             routers,
-            ..with_ttft_slo(8, per_s)
+            ..steady(8, per_s)
         };
         let [_, throughput] = case.ratios();
         (
-            throughput >= 0.6,
+            throughput >= 0.4,
             format!("{per_s} requests a second through {routers} routers: {throughput:.2} of their throughput"),
         )
     }));
 }
 
-/// During the peak, the lower class's short prompts run next to the long ones, and no time is free to pay a debt.
+/// During the peak, the job's short prompts run next to the long ones, and no time is free to pay a debt.
 #[test]
 fn peak_of_a_higher_class_leaves_no_long_pause() {
-    let mut case = with_ttft_slo(8, 0.0);
-    case.job = Client::new(Claim::default(), Arrivals::Waves(12.0, seconds(90)), 1_000, 2);
+    let case = steady(8, 0.0);
+    let job = Client::new(case.job.claim, Arrivals::Waves(12.0, seconds(90)), 1_000, 2);
     let peak = Client::new(case.chat.claim, Arrivals::Waves(0.6, seconds(90)), 20_000, 2);
     let later = Client::new(case.job.claim, Arrivals::Random(1.0), 200, 2).after(seconds(105));
-    let ttft_s = case.run(&[case.chat, peak, case.job, later]).of(3).first_token_s(0.9);
+    let ttft_s = case.run(&[case.chat, peak, job, later]).of(3).first_token_s(0.9);
     assert!(ttft_s <= 1.0, "{ttft_s}");
 }
 

@@ -54,6 +54,8 @@ pub(super) struct Unexplained {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reported {
     last: Option<Unexplained>,
+    /// The running requests and the KV cache usage of that report.
+    batch: (u32, f32),
     /// Times at which this router's request count changed, with the new count, oldest first.
     history: VecDeque<(Micros, u32)>,
 }
@@ -108,6 +110,12 @@ impl Reported {
             kv_usage: (usage * 1024.0) as u32,
             limit: (reported_waiting > 0).then_some(reported_running.max(1)),
         });
+    }
+
+    /// Whether a response has begun or ended since the previous call. If a waiting request takes its slot, only the usage shows that.
+    pub(super) fn shows_turnover(&mut self, report: &LoadReport) -> bool {
+        let (running, kv_usage) = std::mem::replace(&mut self.batch, (report.running, report.kv_usage));
+        report.running != running || report.kv_usage < kv_usage
     }
 
     /// The last report, unless expired.

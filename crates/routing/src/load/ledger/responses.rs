@@ -100,12 +100,13 @@ impl Ledger {
         Some(progress.tokens)
     }
 
-    /// What a frame reports of this router's responses on a worker.
-    pub(crate) fn own_slack(&self, slot: Slot) -> SmallVec<Slack, 2> {
-        let without_slo = self
-            .workers
-            .get(slot.at())
-            .and_then(|w| w.responses.without_slo.report());
+    /// What a frame reports of this router's responses on a worker. Only a job pauses for those without a TPOT SLO.
+    pub(crate) fn own_slack(&self, slot: Slot, has_job: bool) -> Vec<Slack> {
+        let highest = match self.workers.get(slot.at()) {
+            Some(worker) if has_job => worker.responses.without_slo.highest_class(),
+            Some(_) | None => None,
+        };
+        let without_slo = highest.map(Slack::without_slo);
         without_slo.iter().chain(self.summary(slot)).copied().collect()
     }
 

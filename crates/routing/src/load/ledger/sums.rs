@@ -142,6 +142,16 @@ impl Load {
         (reported + self.unreported_tokens).max(self.own.decode_tokens + self.others.decode_tokens)
     }
 
+    /// Whether the running requests hold all `slots`, or leave too little memory for a prompt of `tokens`. Unknown limits are 0.
+    pub(crate) fn is_full(&self, slots: u32, capacity_tokens: u64, tokens: u32) -> bool {
+        let running = self.running().saturating_sub(self.slow_uploads);
+        let used = capacity_tokens * u64::from(self.kv_usage) / 1024;
+        // A request that waits in the engine goes first, and counts as one of the mean size.
+        let ahead = u64::from(self.limit == Some(self.running())) * used / u64::from(running.max(1));
+        (1..=running).contains(&slots)
+            || (running > 0 && used > 0 && used + ahead + u64::from(tokens) > capacity_tokens)
+    }
+
     /// Estimated time that the worker has already spent on the prefill at the head of its queue, at most the whole prefill.
     pub(crate) fn head_done_us(&self, speeds: &Speeds) -> u64 {
         self.head_age.0.min(speeds.prefill_us(self.head_work.0))

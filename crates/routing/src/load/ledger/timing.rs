@@ -73,6 +73,11 @@ impl Ledger {
         meter.map_or(0.0, |meter| meter.work_rate(now))
     }
 
+    /// The time since a response began or ended on a worker, also one that bypasses the routers.
+    pub(crate) fn without_turnover(&self, now: Micros, slot: Slot) -> Micros {
+        now.since(self.workers.get(slot.at()).map_or(now, |w| w.meter.batch_changed))
+    }
+
     /// The period of a worker, or of its group.
     pub(super) fn period(&mut self, slot: Slot) -> &mut Option<Period> {
         let worker = &mut self.workers[slot.at()];
@@ -105,6 +110,9 @@ impl Ledger {
         self.settle(now, slot);
         let load = self.load(now, slot);
         let worker = &mut self.workers[slot.at()];
+        if worker.reported.shows_turnover(report) {
+            worker.meter.batch_changed = now;
+        }
         let known = load.own.requests + load.others.requests;
         let unexplained = load.unexplained_running + load.unexplained_waiting;
         let is_full = report.lacks_memory() || (1..=report.running.saturating_add(1)).contains(&worker.slots);

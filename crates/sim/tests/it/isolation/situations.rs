@@ -274,14 +274,13 @@ fn adapter_fills_the_working_set_next_to_an_idle_engine() {
     assert_rules_hold(plan, |world| held(world) > 0 && world.engines[1].calls.is_empty());
 }
 
-/// The prompts count as long ones only while the engine is slow. The loose SLO keeps the lower class from pausing.
+/// The prompts count as long ones only while the engine is slow.
 #[test]
 fn equal_prompts_arrive_before_and_after_a_speedup() {
-    let mut clients = [10, 0].map(|class| Client {
+    let clients = [10, 0].map(|class| Client {
         prompt: [600; 2],
         ..users(claim(0, class), 12, 600, 6)
     });
-    clients[0].claim.tpot_slo = Some(seconds(3_600));
     let plan = with_slow_phases(
         plan(
             Fleet {

@@ -216,13 +216,14 @@ pub fn may_avoid_group(world: &World, rank: &Engine, call: &Call) -> bool {
     ranks_with(world, rank).count() > 1 && claim.tpot_slo.is_some() && has_time
 }
 
-/// Whether a call may pause for a higher class's response that has no TPOT SLO.
+/// Whether a call is a job's, which may pause for a higher class's response that has no TPOT SLO.
 fn may_pause(world: &World, engine: &Engine, call: &Call) -> bool {
     let mut running = ranks_with(world, engine).flat_map(|rank| &rank.calls);
-    running.any(|id| {
+    let is_protected = |id: &usize| {
         let theirs = &world.calls[*id].request.claim;
         theirs.class > call.request.claim.class && theirs.tpot_slo.is_none()
-    })
+    };
+    call.request.claim.is_background() && running.any(is_protected)
 }
 
 /// Whether an engine suits a call, and no failure speaks against it.

@@ -34,7 +34,7 @@ pub enum Rule {
     Peak,
     /// No prompt pauses a group's responses beyond their slack while another engine is idle.
     GroupPause,
-    /// Without targets or a higher class, a request waits in a router only if it would wait in an engine too. So the queue costs
+    /// Without targets or a job, a request waits in a router only if it would wait in an engine too. So the queue costs
     /// no throughput.
     Depth,
 }
@@ -234,15 +234,15 @@ fn is_not_sacrificed(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     Some((own_s <= 1.5 * twin_s, figures))
 }
 
-/// Engines that compute several prompts at once get through fewer if the queue gives them too few. Below a higher class, prefills get
-/// half of an engine's time, and a pipeline has to fill again after each pause (`docs/targets.md`).
+/// Engines that compute several prompts at once get through fewer if the queue gives them too few. Below a higher class, a job's prefills
+/// get half of an engine's time, and a pipeline has to fill again after each pause (`docs/targets.md`).
 fn gets_as_much(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
-    let class = plan.clients[client].claim.class;
+    let claim = plan.clients[client].claim;
     let has_higher = plan
         .clients
         .iter()
-        .any(|other| other.claim.class > class && other.claim.tpot_slo.is_none());
-    let least_share = if has_higher { 0.25 } else { 0.8 };
+        .any(|other| other.claim.class > claim.class && other.claim.tpot_slo.is_none());
+    let least_share = if has_higher && claim.is_background() { 0.25 } else { 0.8 };
     let [own, twin] = [own, twin].map(|sample| sample.calls.iter().map(|call| call.request.tokens).sum::<u32>());
     Some((
         f64::from(own) >= least_share * f64::from(twin),

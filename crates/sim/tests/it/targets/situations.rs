@@ -45,7 +45,7 @@ fn long_prompts_wait_for_the_slack_of_their_own_class() {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn documents_queue_for_short_pipelines() {
-    let clients = [Kind::Stream, Kind::Documents].map(|kind| (kind, claim(0, [0, 0])));
+    let clients = [(Kind::Stream, claim(10, [0, 0])), (Kind::Documents, claim(0, [0, 0]))];
     let shape = Shape {
         stages: 2,
         ..Shape::PLAIN
