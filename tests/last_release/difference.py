@@ -8,6 +8,10 @@ from testkit import HANG_SECONDS
 
 # The fact that the new program keeps out somebody who has no right to get in, or rejects a file that protects nothing.
 SAFER = "safer"
+# The fact that the subject has a negative class and no SLOs, and that other senders don't.
+JOB = "batch job"
+# The fact that the subject loses nothing compared with the old program if that has all classes from 0 on as one class.
+AS_IN_ONE_CLASS = "no worse than in one class"
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ import replays
 import senders
 import timeouts
 import users
-from difference import SAFER, Case, Difference, Programs
+from difference import AS_IN_ONE_CLASS, JOB, SAFER, Case, Difference, Programs
 from families import FAMILIES
 from gateways import GATEWAYS
 from key_edits import OPERATORS, Setup
@@ -166,8 +166,10 @@ def test_wanted_entry_needs_its_release_kind_and_facts(any_programs, against, ki
         ({"facts": frozenset([SAFER])}, [Ground.SAFETY]),
         ({"kept": 0.8}, [Ground.SMALL]),
         ({"kept": 0.79}, []),
-        ({"kept": 0.1, "kept_next_to_gain": 0.25}, [Ground.HIGHER_CLASS]),
-        ({"kept": 0.5, "kept_next_to_gain": 0.24}, []),
+        ({"facts": frozenset([JOB]), "kept": 0.1, "kept_next_to_gain": 0.25}, [Ground.HIGHER_CLASS]),
+        ({"facts": frozenset([JOB]), "kept": 0.5, "kept_next_to_gain": 0.24}, []),
+        ({"facts": frozenset(["lower class"]), "kept": 0.7, "kept_next_to_gain": 0.7}, []),
+        ({"facts": frozenset([AS_IN_ONE_CLASS]), "kept": 0.5}, [Ground.PRIVILEGE]),
     ],
 )
 def test_entry_covers_nothing_beyond_its_ground(measured, grounds):
@@ -196,6 +198,21 @@ def test_rate_is_measured_while_a_higher_class_gains(monkeypatch, any_programs, 
     monkeypatch.setattr(replays, "play", play)
     differences = replays.compare(any_programs, Case(0, 0, tmp_path))
     assert {(each.kind, each.subject.split()[0]): each.kept_next_to_gain for each in differences} == expected
+
+
+@pytest.mark.parametrize(("priorities", "latency_s", "expected"), [((1, 0), 20, True), ((1, 0), 30, False), ((1, -1), 20, False)])
+def test_loss_is_compared_with_one_class(monkeypatch, any_programs, tmp_path, priorities, latency_s, expected):
+    first = replays.Sender("first", replays.TRAFFIC[0], priorities[0], 0, 1, 0, (0, replays.SECONDS), True, True)
+    old = Results(requests=100, rejected=0, throughput=100, slo_attainment=None, latency_s=10)
+
+    def play(programs, fleet, both, details, folder):
+        before = old if both[0].priority else dataclasses.replace(old, latency_s=20)
+        return replays.Replayed({"first": dataclasses.replace(old, latency_s=latency_s), "second": old}, {"first": before, "second": old})
+
+    monkeypatch.setattr(replays, "draw_senders", lambda *_: [first, dataclasses.replace(first, name="second", priority=priorities[1])])
+    monkeypatch.setattr(replays, "play", play)
+    [difference] = replays.compare(any_programs, Case(0, 0, tmp_path))
+    assert (AS_IN_ONE_CLASS in difference.facts) == expected
 
 
 @pytest.mark.parametrize("slo_attainment", [0.9, None])
@@ -247,10 +264,6 @@ def test_rejection_is_a_loss_only_in_place_of_a_response(served, rejected, kinds
     assert [each.kind for each in timeouts.losses(outcomes(served, rejected), outcomes(40, 10))] == kinds
 
 
-def is_wanted(kind, facts):
-    return any(each.covers(Difference(kind, "anybody", "", facts)) for each in WANTED)
-
-
 @pytest.mark.parametrize(
     ("text", "secret"),
     [
@@ -268,7 +281,7 @@ def test_grammar_is_that_of_the_manual(text, secret):
 @pytest.mark.parametrize("door", [admission.API, admission.OPERATOR_PATHS])
 @pytest.mark.parametrize("is_valid", [False, True])
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_only_what_the_grammar_says_is_wanted(file, door, is_valid, is_listed):
+def test_only_what_the_grammar_says_is_safer(file, door, is_valid, is_listed):
     who = admission.Client(file, Line(KEY if is_valid else f"ALICE={KEY}", KEY, True, ()), door)
     files = {"tenant": [], OPERATORS: [], file: [who.line] * is_listed}
     setups = [Setup("start", files, ["tenant"], has_tenants_file=False, has_engine_key=True)]
@@ -276,7 +289,6 @@ def test_only_what_the_grammar_says_is_wanted(file, door, is_valid, is_listed):
     assert list(admission.changes(who, setups, [{who}], [set()])) == [("gets in", 0)] * (not may_get_in)
     assert SAFER not in admission.facts_about(who, setups, [{who}], [set()], 0)
     assert (SAFER in admission.facts_about(who, setups, [set()], [{who}], 0)) != may_get_in
-    assert is_wanted("locked out", admission.facts_about(who, setups, [set()], [{who}], 0)) == (not is_valid and who.is_at_own_door())
 
 
 @pytest.mark.parametrize("door", [admission.API, admission.OPERATOR_PATHS])
@@ -286,7 +298,7 @@ def test_router_that_never_had_a_key_must_stay_open(door, has_engine_key, earlie
     who = admission.Client("", None, door)
     setups = [Setup("start", {}, tenants, has_tenants_file=False, has_engine_key=has_engine_key) for tenants in (earlier_tenants, [])]
     facts = admission.facts_about(who, setups, [set(), set()], [set(), {who}], 1)
-    assert is_wanted("locked out", facts) == (has_engine_key or bool(earlier_tenants))
+    assert (SAFER in facts) == (has_engine_key or bool(earlier_tenants))
 
 
 def test_failure_of_the_old_replay_is_an_error_unless_it_lacks_an_option(tmp_path):

@@ -4,10 +4,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import assert_never
 
-from difference import SAFER, Difference
+from difference import AS_IN_ONE_CLASS, JOB, SAFER, Difference
 
 SMALL_LOSS_KEPT_MIN = 0.8
-LOWER_CLASS_KEPT_MIN = 0.25
+JOB_KEPT_MIN = 0.25
 
 
 class Ground(Enum):
@@ -15,7 +15,8 @@ class Ground(Enum):
 
     SAFETY = "the new program is safer"
     SMALL = "the loss is at most a fifth"
-    HIGHER_CLASS = "a higher class gains, and the lower one keeps a quarter"
+    HIGHER_CLASS = "a higher class gains, and a batch job keeps a quarter"
+    PRIVILEGE = "classes lose a privilege, and the sender is no worse off than with the old program in one class"
 
     def holds_for(self, difference: Difference) -> bool:
         match self:
@@ -24,7 +25,9 @@ class Ground(Enum):
             case Ground.SMALL:
                 return (difference.kept or 0) >= SMALL_LOSS_KEPT_MIN
             case Ground.HIGHER_CLASS:
-                return (difference.kept_next_to_gain or 0) >= LOWER_CLASS_KEPT_MIN
+                return JOB in difference.facts and (difference.kept_next_to_gain or 0) >= JOB_KEPT_MIN
+            case Ground.PRIVILEGE:
+                return AS_IN_ONE_CLASS in difference.facts
             case _:
                 assert_never(self)
 
@@ -45,4 +48,13 @@ class Wanted:
         return difference.has(self.kind, *self.facts) and self.ground.holds_for(difference)
 
 
-WANTED: tuple[Wanted, ...] = ()
+WANTED: tuple[Wanted, ...] = (
+    Wanted(
+        against="0.11.0",
+        kind="latency",
+        facts=("no TPOT SLO",),
+        ground=Ground.PRIVILEGE,
+        reason="The pause of every lower class sped responses up, but made many users of a busy class late.",
+        changelog="Only a batch job pauses its prefills",
+    ),
+)
