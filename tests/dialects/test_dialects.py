@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 import testkit
+from front_ends import RELEASES, running
 from generated_bodies import PIXELS, Generator
 from model_folders import write_text_model, write_vision_model
-from processes import MODEL, VLLM_DIR, Process, call, call_json, free_ports, wait_until, operators
-from releases import RELEASES, running
+from processes import MODEL, VLLM_DIR, Process, call, call_json, free_ports, operators, wait_until
 from testbed import Testbed
 
 pytestmark = pytest.mark.soak

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 import testkit
+from front_ends import RELEASES, running
 from model_folders import edit, write_text_model
 from processes import MODEL, VLLM_DIR, Process, call, call_json, free_ports, operators, wait_until
-from releases import RELEASES, running
 from salt_cases import BODIES, CHAT, COMPLETIONS, MESSAGES, RESPONSES, Case, field_cases, listed_cases
 
 pytestmark = pytest.mark.soak

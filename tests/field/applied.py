@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 from collections.abc import Sequence
 from typing import Any
@@ -29,6 +30,15 @@ class Cluster:
     def start_node(self) -> Role:
         self.node = self.bed._role(self.bed.program, "index", self.settings)
         return self.node
+
+    def restore(self, backup: object) -> str:
+        """Replaces the node's data with a backup. Returns the command's warnings."""
+        self.node.kill()
+        shutil.rmtree(str(self.settings["data_dir"]))
+        command = [str(self.bed.program), "index", "snapshot", "restore", str(backup), "--config", str(self.node.log.with_suffix(".toml"))]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=True)
+        self.start_node()
+        return done.stderr
 
     def router(self, name: str = "router", **settings: object) -> Router:
         """Starts a router that follows the cluster. Routers of one `name` have one data directory."""

@@ -200,6 +200,13 @@ def test_foreign_page_is_no_operator(today, headers, is_foreign):
     assert client.post(f"{router.url}/v1/fault_tolerance/apply", {}, headers | {MARK: "1"}).status == (200 if is_allowed else 403)
 
 
+@pytest.mark.parametrize("sign", [{"content-type": "application/json"}, {"content-type": "multipart/form-data", **bearer(OTHER_KEY)}])
+def test_page_that_a_gateway_has_allowed_may_use_unlisted_paths(today, sign):
+    router = today.router([Recording()])
+    headers = {"origin": "https://app.example", "sec-fetch-site": "same-site", MARK: "1", **sign}
+    assert client.send("POST", f"{router.url}/v1/images/generations", b"{}", headers).status == 200
+
+
 def test_console_loads_behind_a_proxy_without_tls(today):
     router = today.router([Recording()])
     proxied = {"origin": "http://console.example"}

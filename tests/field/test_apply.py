@@ -1,6 +1,7 @@
 """`cairn apply` gives all routers one configuration, and no fault opens a router or brings a key back."""
 
 import json
+import re
 import shutil
 import signal
 import stat
@@ -77,11 +78,12 @@ def test_tenant_keeps_its_caches_but_a_deleted_name_does_not(today, cluster):
     assert salt(cluster, router, key) == before
     first, second = (today.folder / "a").read_text(), "e5" * 32
     (today.folder / "a").write_text(second)
-    assert cluster.apply(tenant=[a])["changes"] == ["~ tenant a: 1 key added, 1 key revoked"]
+    [line] = cluster.apply(tenant=[a])["changes"]
+    assert re.fullmatch(r"~ tenant a: 1 key added \(sha256:\w{6}\), 1 key revoked \(sha256:\w{6}\)", line)
     assert salt(cluster, router, bearer(second)) == before and statuses(router, key) == [401]
     cluster.apply()
     (today.folder / "a").write_text(first)
-    cluster.apply(tenant=[a])
+    cluster.apply("--readmit", "a", tenant=[a])
     assert salt(cluster, router, key) != before
 
 
@@ -283,41 +285,38 @@ def test_restore_returns_no_router_to_an_older_version(today, cluster):
     assert stat.S_IMODE(backup.stat().st_mode) & 0o077 == 0
     cluster.apply(tenant=[a], queue={"deadline_ms": 9_000})
     cluster.apply(tenant=[a])
-    cluster.node.kill()
-    shutil.rmtree(today.folder / "index")
-    command = [today.program, "index", "snapshot", "restore", backup, "--config", cluster.node.log.with_suffix(".toml")]
-    assert "bring back keys" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    cluster.start_node()
+    assert "bring back keys" in cluster.restore(backup)
     wait_until("the finding", lambda: "as after a restore" in problems(router, "cluster_configuration"), pause=0.2)
     assert statuses(router, kept, revoked) == [200, 401]
     assert cluster.apply(tenant=[a], pool=[{"name": "m", "aliases": ["new"]}])["version"] == 2
     assert listed(router, kept) == {"m", "new"} and not problems(router, "cluster_configuration")
 
 
-def test_router_of_the_last_release_holds_apply_back(today, released):
-    cluster = Cluster(today)
-    old = released.router_of(cluster.index, [cluster.engine])
-    wait_until("apply names it", lambda: f"at {old.url}" in cluster.try_apply({}).stderr, pause=0.5)
-    old.role.stop()
-    wait_until("apply works", lambda: cluster.try_apply({}).returncode == 0, pause=0.5)
+def test_router_of_the_last_release_follows_and_holds_named_keys_back(today, released):
+    cluster, (a, kept), (b, revoked) = Cluster(today, feature_level_delay_s=60), tenant(today, "a"), tenant(today, "b")
+    own = {"follow": "cluster", "data_dir": str(today.folder / "old"), "operator_token_file": today.operator_token_file}
+    old = released.router_of(cluster.index, [cluster.engine], **own)
+    cluster.apply(tenant=[a, b])
+    done = cluster.try_apply({"tenant": [a]})
+    assert done.returncode == 0 and "below feature level 4" in done.stderr and statuses(old, kept, revoked) == [200, 401]
+    done = cluster.try_apply({"tenant": [a | {"keys": {}}]})
+    assert done.returncode == 1 and "needs feature level 4" in done.stderr
 
 
-def test_index_node_of_the_last_release_holds_apply_back(today, released):
-    cluster = Cluster(released)
-    cluster.bed = today
-    done = cluster.try_apply({})
-    assert done.returncode == 1 and f"upgrade node 1 at {cluster.index}" in done.stderr, done
+def test_configuration_of_the_last_release_keeps_its_keys_and_caches(today, released):
+    cluster, (a, key) = Cluster(released, feature_level_delay_s=0), tenant(today, "a")
+    [router] = cluster.serving("one")
+    cluster.apply(tenant=[a])
+    before = salt(cluster, router, key)
+    cluster.bed, cluster.file = today, today.folder / "fleet.toml"
+    assert not cluster.apply(tenant=[a])["is_new"]
 
-
-def test_apply_leaves_an_upgraded_cluster_its_way_back(today, released):
-    cluster = Cluster(released, feature_level_delay_s=0)
-    wait_until("level 2", lambda: json.loads(cluster.run("status", "--json").stdout)["feature_level"] == 2, pause=0.5)
+    router.role.stop()
     cluster.node.stop()
-    cluster.bed = today
-    del cluster.settings["feature_level_delay_s"]
     cluster.start_node()
-    done = cluster.try_apply({})
-    assert done.returncode == 1 and "within 60 s" in done.stderr, done
+    [router] = cluster.serving("one")
+    wait_until("level 4", lambda: json.loads(cluster.run("status", "--json").stdout)["feature_level"] == 4, pause=0.5)
+    assert not cluster.apply(tenant=[a])["is_new"] and salt(cluster, router, key) == before
 
 
 def test_operators_token_cannot_have_the_index_call_an_address(today):

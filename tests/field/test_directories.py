@@ -156,7 +156,8 @@ def test_revisions_that_may_share_files_fail_doctor(today: Testbed, tier: Path, 
     wait_until("the same revision has credit", lambda: credit(router, body(1), same) == 1_024)
     wait_until("all stores are known", lambda: len(router.status()["stores"]) == len({"v1", folder}))
     assert credit(router, body(1), new) == 0
-    assert fleet.errors() == ({("directory_revision", new.url)} if fails else set()) | (set() if revision else {("weights_unnamed", "pool m")})
+    unnamed = set() if revision else {("weights_unnamed", "pool m")}
+    assert fleet.errors() == ({("directory_revision", new.url)} if fails else set()) | unnamed
 
 
 @pytest.mark.parametrize(("pool", "revision"), [("other", "v1"), ("m", "v2"), ("other", "")])

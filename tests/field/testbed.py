@@ -26,7 +26,7 @@ OPERATOR_TOKEN = "0f1e2d3c4b5a69788796a5b4c3d2e1f0"
 TOKEN_FILE = "testbed-operator-token"
 TOKEN_VARIABLE = "CAIRN_OPERATOR_TOKEN_FILE"
 # With one of these settings, a router may take nobody on loopback for an operator.
-CREDENTIALS = re.compile(r'"(tenant|tenants_file|engine_api_key_file|engine_admin_key_file|api_key_file|pass_through_url)"')
+CREDENTIALS = re.compile(r'"(tenant|tenants_file|fleet_file|engine_api_key_file|engine_admin_key_file|api_key_file|pass_through_url)"')
 
 
 class Engine(Protocol):

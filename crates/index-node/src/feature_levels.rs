@@ -74,12 +74,26 @@ impl Node {
         self.consensus.read(|state| state.registry().feature_level)
     }
 
-    /// Switches the latest level on at once if all support it. An operator who has set a longer delay keeps that.
-    /// Only for a new cluster: in an upgrade, a router of the last release may be about to reconnect.
+    /// The level at which an operator's next change is stored. A new cluster doesn't wait, unless an operator has set a longer
+    /// delay. In an upgrade, a router of the last release may be about to reconnect.
+    pub(crate) async fn level_of_next_change(&self) -> FeatureLevel {
+        let level = self.feature_level();
+        if level > FeatureLevel::FIRST || self.config.feature_level_delay_s > Config::default().feature_level_delay_s {
+            return level;
+        }
+        let supported = self.supported_level().await.level;
+        if supported >= FeatureLevel::OPERATIONS {
+            supported
+        } else {
+            level
+        }
+    }
+
+    /// Switches [`Node::level_of_next_change`] on.
     pub(crate) async fn raise_level_early(&self) -> Result<(), Status> {
-        let is_usual = self.config.feature_level_delay_s <= Config::default().feature_level_delay_s;
-        if is_usual && self.supported_level().await.level == FeatureLevel::LATEST {
-            self.switch_on(FeatureLevel::LATEST).await?;
+        let level = self.level_of_next_change().await;
+        if level > self.feature_level() {
+            self.switch_on(level).await?;
         }
         Ok(())
     }

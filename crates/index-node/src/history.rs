@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cairn_index::{Change, Command, Effect, FeatureLevel, Reply};
+use cairn_index::{Change, Command, Effect, FeatureLevel, IndexState, RESTORE, Reply};
 use cairn_proto::{v1, with_author};
 use tonic::{Code, Request, Status};
 
@@ -27,6 +27,18 @@ pub(crate) fn change(author: &str, action: &str, detail: &str) -> Change {
     }
 }
 
+/// Keeps new routers from taking the configuration of a backup.
+pub(crate) fn mark_restored(state: &mut IndexState) {
+    let number = state.registry().configurations.present_number();
+    if number > 0 {
+        let command = Command::Operate {
+            change: change("", RESTORE, &format!("a backup with version {number}")),
+            effect: Effect::None,
+        };
+        state.apply(state.applied(), &command);
+    }
+}
+
 /// Writes a change's log line.
 pub(crate) fn log(change: &Change) {
     let Change {
@@ -39,9 +51,7 @@ impl Node {
     /// Whether the cluster has the history and lasting drains. A new cluster doesn't wait for `feature_level_delay_s`, because it
     /// has no release to return to.
     pub(crate) async fn keeps_history(&self) -> Result<bool, Status> {
-        if self.feature_level() == FeatureLevel::FIRST {
-            self.raise_level_early().await?;
-        }
+        self.raise_level_early().await?;
         Ok(self.feature_level() >= FeatureLevel::OPERATIONS)
     }
 

@@ -1,10 +1,14 @@
 //! The routers that this node has heard of lately, and the configuration that each serves with.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cairn_proto::v1::{RouterNotes, RouterState, RouterStatus};
+use cairn_proto::v1::{RouterNotes, RouterState, RouterStatus, RoutersReply};
+use prost::Message;
 
+/// Name of the file in the data directory. A router that is cut off doesn't report again after the node's restart.
+pub(crate) const FILE: &str = "routers";
 /// A router is silent after this time without notes. Routers send them every two seconds.
 const SILENT_AFTER: Duration = Duration::from_secs(6);
 /// A silent router is listed for this time. It may be cut off, and still admit a revoked key.
@@ -14,32 +18,72 @@ const ROUTERS_MAX: usize = 4_096;
 
 struct Heard {
     at: Instant,
+    /// How long the router had been silent at that time.
+    silence: Duration,
     url: String,
     state: Option<RouterState>,
 }
 
-/// The routers by name.
+/// The routers by name and start. One file may give several routers the same name.
 #[derive(Default)]
-pub(crate) struct KnownRouters(BTreeMap<String, Heard>);
+pub(crate) struct KnownRouters(BTreeMap<(String, u64), Heard>);
+
+impl Heard {
+    fn runs(&self) -> bool {
+        !self.state.as_ref().is_some_and(|state| state.is_stopping)
+    }
+}
 
 impl KnownRouters {
-    /// Records a router's notes.
-    pub(crate) fn hear(&mut self, name: &str, notes: &RouterNotes, now: Instant) {
-        let host = |state: &Option<RouterState>| state.as_ref().map(|state| state.host.clone()).unwrap_or_default();
-        let is_placed = |heard: &Heard| heard.url == notes.url;
-        if !notes.url.is_empty() && !self.0.get(name).is_some_and(is_placed) {
-            // A router has a new name after each start. Routers of several hosts may all have a loopback address.
-            let is_same_host = |heard: &Heard| heard.state.is_none() || host(&heard.state) == host(&notes.state);
-            self.0.retain(|_, heard| !(is_placed(heard) && is_same_host(heard)));
-        }
-        if self.0.len() < ROUTERS_MAX || self.0.contains_key(name) {
+    /// The routers of the node's previous run. They count as silent until they report again.
+    pub(crate) fn load(path: &Path, now: Instant) -> std::io::Result<Self> {
+        let age = path.metadata()?.modified()?.elapsed().unwrap_or_default();
+        let saved = RoutersReply::decode(&*std::fs::read(path)?)?;
+        let known = saved.routers.into_iter().zip(0..).map(|(router, number)| {
             let heard = Heard {
-                at: now,
-                url: notes.url.clone(),
-                state: notes.state.clone(),
+                at: now.checked_sub(SILENT_AFTER).unwrap_or(now),
+                silence: age + Duration::from_millis(router.silent_ms),
+                url: router.url,
+                state: router.state,
             };
-            self.0.insert(name.to_owned(), heard);
+            ((router.name, number), heard)
+        });
+        Ok(Self(known.collect()))
+    }
+
+    /// The content of the file for [`KnownRouters::load`].
+    pub(crate) fn encode(&self, now: Instant) -> Vec<u8> {
+        let mut routers = self.list(now);
+        for (router, heard) in routers.iter_mut().zip(self.0.values().filter(|heard| heard.runs())) {
+            router.silent_ms += heard.silence.as_millis() as u64;
         }
+        RoutersReply { routers }.encode_to_vec()
+    }
+
+    /// Records the notes of a router that has started at `boot`. Returns whether a router has come or gone.
+    pub(crate) fn hear(&mut self, name: &str, boot: u64, notes: &RouterNotes, now: Instant) -> bool {
+        let key = (name.to_owned(), boot);
+        let heard = Heard {
+            at: now,
+            silence: Duration::ZERO,
+            url: notes.url.clone(),
+            state: notes.state.clone(),
+        };
+        let is_known = (self.0.get(&key)).is_some_and(|known| known.url == heard.url && known.runs() == heard.runs());
+        if !is_known {
+            // It replaces its previous run. Routers of several hosts may all have a loopback address.
+            let host = |heard: &Heard| heard.state.as_ref().map(|state| state.host.clone());
+            self.0.retain(|(other, _), known| {
+                let has_place = known.url == heard.url && (!heard.url.is_empty() || other == name);
+                !(has_place && (known.state.is_none() || host(known) == host(&heard)))
+            });
+        }
+
+        let has_room = self.0.len() < ROUTERS_MAX || self.0.contains_key(&key);
+        if has_room {
+            self.0.insert(key, heard);
+        }
+        has_room && !is_known
     }
 
     /// Forgets the routers that have been silent for long.
@@ -49,13 +93,13 @@ impl KnownRouters {
             Some(state) if !state.is_stopping => LISTED_FOR,
             Some(_) | None => SILENT_AFTER,
         };
-        self.0.retain(|_, heard| now < heard.at + time(heard));
+        self.0.retain(|_, heard| now + heard.silence < heard.at + time(heard));
     }
 
     /// The routers that haven't said that they stop.
     pub(crate) fn list(&self, now: Instant) -> Vec<RouterStatus> {
-        let describe = |(name, heard): (&String, &Heard)| {
-            let silence = Some(now.duration_since(heard.at)).filter(|silence| *silence > SILENT_AFTER);
+        let describe = |((name, _), heard): (&(String, u64), &Heard)| {
+            let silence = Some(now.duration_since(heard.at)).filter(|silence| *silence >= SILENT_AFTER);
             RouterStatus {
                 name: name.clone(),
                 url: heard.url.clone(),
@@ -63,8 +107,7 @@ impl KnownRouters {
                 silent_ms: silence.map_or(0, |silence| silence.as_millis() as u64),
             }
         };
-        let runs = |(_, heard): &(&String, &Heard)| !heard.state.as_ref().is_some_and(|state| state.is_stopping);
-        self.0.iter().filter(runs).map(describe).collect()
+        self.0.iter().filter(|(_, heard)| heard.runs()).map(describe).collect()
     }
 }
 
@@ -88,11 +131,11 @@ mod tests {
     fn silent_router_is_listed_until_it_stops_or_is_replaced() {
         let (mut known, start) = (KnownRouters::default(), Instant::now());
         for name in ["cut-off", "stopped", "crashed"] {
-            known.hear(name, &notes(name, false), start);
+            known.hear(name, 1, &notes(name, false), start);
         }
         let later = start + LISTED_FOR / 2;
-        known.hear("stopped", &notes("stopped", true), later);
-        known.hear("restarted", &notes("crashed", false), later);
+        known.hear("stopped", 1, &notes("stopped", true), later);
+        known.hear("restarted", 1, &notes("crashed", false), later);
         let mut listed = |now| {
             known.expire(now);
             Vec::from_iter(
@@ -104,5 +147,21 @@ mod tests {
         };
         assert_eq!(listed(later), [("cut-off".into(), true), ("restarted".into(), false)]);
         assert_eq!(listed(start + LISTED_FOR), [("restarted".into(), true)]);
+    }
+
+    #[test]
+    fn namesakes_are_listed_apart_also_after_a_restart_of_the_node() {
+        let (mut known, start) = (KnownRouters::default(), Instant::now());
+        assert!(known.hear("edge", 1, &notes("a", false), start) && known.hear("edge", 2, &notes("b", false), start));
+        assert!(!known.hear("edge", 1, &notes("a", false), start));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, known.encode(start + LISTED_FOR / 2)).unwrap();
+
+        let mut known = KnownRouters::load(file.path(), start).unwrap();
+        known.hear("edge", 2, &notes("b", false), start);
+        let silent = Vec::from_iter(known.list(start).into_iter().map(|router| router.silent_ms > 0));
+        assert_eq!(silent, [true, false]);
+        known.expire(start + LISTED_FOR / 2);
+        assert_eq!(known.list(start).len(), 1);
     }
 }

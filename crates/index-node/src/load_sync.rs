@@ -4,6 +4,7 @@
 //! for a lost frame, and older versions are ignored. Frames of silent senders expire.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use cairn_proto::v1::{
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use crate::known_routers::KnownRouters;
+use crate::known_routers::{self, KnownRouters};
 
 /// Reservations of a router expire this long after the router's last frame.
 const ROUTER_TTL: Duration = Duration::from_secs(1);
@@ -22,6 +23,8 @@ const ROUTER_TTL: Duration = Duration::from_secs(1);
 const LOAD_TTL: Duration = Duration::from_secs(10);
 /// Findings of a router expire after this time. Routers repeat findings every two seconds.
 const FINDINGS_TTL: Duration = Duration::from_secs(6);
+/// The known routers are saved at least this often, because the file's time says how old they are.
+const ROUTERS_SAVED_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of findings in a status.
 const FINDINGS_MAX: usize = 1_000;
 /// Maximum number of engines and routers whose frames are kept.
@@ -102,6 +105,8 @@ pub(crate) struct LoadHub {
     relay: broadcast::Sender<Group>,
     /// Reports of reused blocks, for the agents that are connected to this node.
     reused: broadcast::Sender<Arc<Reused>>,
+    /// The file of the known routers, and when it was last written.
+    routers_file: Option<Mutex<(PathBuf, Instant)>>,
 }
 
 impl Default for LoadHub {
@@ -111,11 +116,44 @@ impl Default for LoadHub {
             feed: broadcast::Sender::new(BACKLOG),
             relay: broadcast::Sender::new(BACKLOG),
             reused: broadcast::Sender::new(BACKLOG),
+            routers_file: None,
         }
     }
 }
 
 impl LoadHub {
+    /// A hub that remembers its routers in the node's data directory.
+    pub(crate) fn open(data_dir: &Path) -> Self {
+        let (path, now) = (data_dir.join(known_routers::FILE), Instant::now());
+        let known = KnownRouters::load(&path, now).inspect_err(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                tracing::warn!(%error, "can't read the routers of the previous run; name all routers to `cairn apply`");
+            }
+        });
+        Self {
+            table: Mutex::new(Table {
+                known_routers: known.unwrap_or_default(),
+                ..Table::default()
+            }),
+            routers_file: Some(Mutex::new((path, now))),
+            ..Self::default()
+        }
+    }
+
+    /// Saves the known routers, unless that has happened `within` this time.
+    fn save_routers(&self, within: Duration) {
+        let Some(file) = &self.routers_file else { return };
+        let (path, saved_at) = &mut *file.lock();
+        if saved_at.elapsed() < within {
+            return;
+        }
+        *saved_at = Instant::now();
+        let bytes = self.table.lock().known_routers.encode(*saved_at);
+        if let Err(error) = cairn_net::own_file::replace(path, &[&bytes]) {
+            tracing::warn!(%error, "can't save the known routers; after a restart, name all routers to `cairn apply`");
+        }
+    }
+
     /// Accepts validated frames. Sends new frames to all feed subscribers and, unless relayed by another node, to the
     /// other nodes.
     pub(crate) fn publish(&self, frames: SoftFrames) -> Counts {
@@ -123,6 +161,8 @@ impl LoadHub {
         let mut counts = Counts::default();
         let mut new = Vec::with_capacity(frames.frames.len());
         let mut reused_reports = Vec::new();
+        let mut of_namesakes = Vec::new();
+        let mut routers_changed = false;
         {
             let mut table = self.table.lock();
             for frame in frames.frames {
@@ -134,8 +174,14 @@ impl LoadHub {
                 }
                 match table.keep(&frame, now) {
                     Kept::New => {
+                        routers_changed |= table.hear(&frame, now);
                         table.keep_findings(&frame, now);
                         new.push(frame);
+                    }
+                    Kept::OfNamesake => {
+                        routers_changed |= table.hear(&frame, now);
+                        counts.old += 1;
+                        of_namesakes.push(frame);
                     }
                     Kept::Old => counts.old += 1,
                     Kept::Full => counts.full += 1,
@@ -143,8 +189,16 @@ impl LoadHub {
             }
         }
         counts.new = new.len() + reused_reports.len();
-        if !frames.relayed && counts.new > 0 {
-            let group = new.iter().chain(&reused_reports).cloned().collect();
+        if routers_changed {
+            self.save_routers(Duration::ZERO);
+        }
+        if !frames.relayed && counts.new + of_namesakes.len() > 0 {
+            let group = new
+                .iter()
+                .chain(&reused_reports)
+                .chain(&of_namesakes)
+                .cloned()
+                .collect();
             let _ = self.relay.send(Arc::new(group));
         }
         if !new.is_empty() {
@@ -247,6 +301,7 @@ impl LoadHub {
 
     /// Drops the frames of silent senders.
     pub(crate) fn expire(&self) {
+        self.save_routers(ROUTERS_SAVED_EVERY);
         let now = Instant::now();
         let mut table = self.table.lock();
         table.loads.retain(|_, kept| now.duration_since(kept.at) < LOAD_TTL);
@@ -261,15 +316,25 @@ impl LoadHub {
 enum Kept {
     New,
     Old,
+    /// Notes of a router that has started before the last one with its name.
+    OfNamesake,
     Full,
 }
 
 impl Table {
+    /// Returns whether a router has come or gone.
+    fn hear(&mut self, frame: &SoftFrame, now: Instant) -> bool {
+        let Some(Frame::Router(router)) = &frame.frame else {
+            return false;
+        };
+        let notes = router.notes.as_ref();
+        notes.is_some_and(|notes| self.known_routers.hear(&router.router, router.boot, notes, now))
+    }
+
     fn keep_findings(&mut self, frame: &SoftFrame, now: Instant) {
         if let Some(Frame::Router(router)) = &frame.frame
             && let Some(notes) = &router.notes
         {
-            self.known_routers.hear(&router.router, notes, now);
             if notes.state.as_ref().is_some_and(|state| state.is_stopping) {
                 self.findings.remove(&router.router);
                 return;
@@ -295,6 +360,10 @@ impl Table {
             Some(Frame::Reused(_)) | None => return Kept::Old,
         };
         if let Some(kept) = map.get_mut(name) {
+            let has_notes = matches!(&frame.frame, Some(Frame::Router(router)) if router.notes.is_some());
+            if has_notes && version.0 < kept.version.0 {
+                return Kept::OfNamesake;
+            }
             if version <= kept.version {
                 return Kept::Old;
             }

@@ -141,6 +141,7 @@ pub async fn restore(config: Config, mut state: IndexState) -> Result<(), StartE
     }
     let advertise = advertised(&config, config.listen);
     crate::lmcache::restored::mark_gap(&mut state);
+    crate::history::mark_restored(&mut state);
     cairn_raft_store::restore(options(&config), &advertise, state).await?;
     Ok(())
 }
@@ -179,7 +180,7 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
         feed,
         snapshots: FeedSnapshots::default(),
         subscribers: Subscribers::default(),
-        loads: Arc::new(LoadHub::default()),
+        loads: Arc::new(LoadHub::open(&config.data_dir)),
         leases: Leases::default(),
         changing: tokio::sync::Mutex::default(),
         started: std::time::Instant::now(),

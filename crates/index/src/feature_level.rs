@@ -12,7 +12,9 @@ impl FeatureLevel {
     pub const STORES: Self = Self(2);
     /// Adds [`crate::Command::Operate`], [`crate::Command::Stage`], and snapshots of version 4.
     pub const OPERATIONS: Self = Self(3);
+    /// Adds revoked and named keys to the documents of the cluster's configuration.
+    pub const KEYS: Self = Self(4);
     /// The highest level that this build supports. Level 1 added [`crate::Command::SetFeatureLevel`], snapshots of version 2
     /// and log entries above 64 KiB.
-    pub const LATEST: Self = Self::OPERATIONS;
+    pub const LATEST: Self = Self::KEYS;
 }

@@ -10,6 +10,9 @@ pub const CHANGES_MAX: usize = 1_000;
 /// Maximum length of an author or a description in bytes.
 pub const CHANGE_TEXT_BYTES_MAX: usize = 512;
 
+/// The action of the change that marks a state as a restored backup.
+pub const RESTORE: &str = "restore";
+
 /// One change by an operator.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Change {
@@ -78,6 +81,15 @@ impl History {
     /// The changes, the oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Change> {
         self.changes.iter()
+    }
+
+    /// Whether the present version of the configuration is that of a backup. It may have keys that were revoked since.
+    #[must_use]
+    pub fn is_restored(&self) -> bool {
+        let last = self
+            .iter()
+            .rfind(|change| change.version > 0 || change.action == RESTORE);
+        last.is_some_and(|change| change.version == 0)
     }
 
     fn push(&mut self, change: Change) {

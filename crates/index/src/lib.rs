@@ -39,7 +39,7 @@ pub use drains::{Drain, Drains};
 pub use engine_type::EngineType;
 pub use feature_level::FeatureLevel;
 pub use hint::prefetch;
-pub use history::{CHANGE_TEXT_BYTES_MAX, Change, Effect, History};
+pub use history::{CHANGE_TEXT_BYTES_MAX, Change, Effect, History, RESTORE};
 pub use ids::{ByWorker, HolderId, Incarnation, LogIndex, Seq, SourceId, WorkerId};
 pub use lockstep::{Lockstep, LockstepSetting};
 pub use op::{Batch, DegradedReason, Op, SyncState};

@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use access::{AllRights, Guarded};
+pub use access::{Callers, Guarded};
 pub use auth::ClientAuth;
 pub use caller::Caller;
 pub use channel::AuthChannel;

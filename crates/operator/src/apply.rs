@@ -1,13 +1,16 @@
 //! `cairn apply`: stores the tenants, pools and queue of all routers in the index.
 //!
 //! - `version` makes a version from a file, or from an earlier version.
+//! - `revocations` keeps revoked keys out of it.
 //! - `difference` says what it changes.
 //! - `rollout` waits until the routers serve with it.
 
 mod difference;
+mod revocations;
 mod rollout;
 mod version;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,9 +18,9 @@ use anyhow::{bail, ensure};
 use cairn_cli::block_on;
 use cairn_cli::output::{self, counted};
 use cairn_fleet::engine_model::Micros;
-use cairn_index::CONFIGURATION_BYTES_MAX;
+use cairn_index::{CONFIGURATION_BYTES_MAX, Change};
 use cairn_proto::v1::configure_client::ConfigureClient;
-use cairn_proto::v1::{self, ApplyRequest};
+use cairn_proto::v1::{self, ApplyRequest, StatusRequest};
 use clap::Args;
 use serde_json::json;
 
@@ -25,11 +28,14 @@ use crate::author::Author;
 use crate::history::made_by;
 use crate::inspect::IndexAccess;
 use rollout::Rollout;
-pub(crate) use version::Content;
-use version::File;
+pub(crate) use version::Stored;
+use version::{Content, File};
 
 /// Maximum number of changes that are printed as text.
 const CHANGES_SHOWN: usize = 100;
+
+/// A longer note is cut, so that the history's entry has room for the changes.
+const NOTE_CHARS_MAX: usize = 100;
 
 /// Arguments of `cairn apply`.
 #[derive(Args, Debug)]
@@ -40,6 +46,15 @@ pub struct ApplyArgs {
     /// Apply the settings of an earlier version again. The present keys stay.
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     rollback: Option<u64>,
+    /// Admit this tenant's keys although they were revoked; repeat for more.
+    #[arg(long, value_name = "TENANT", conflicts_with = "rollback")]
+    readmit: Vec<String>,
+    /// With --rollback after a restore: admit the backup's keys, although some may have been revoked since.
+    #[arg(long, requires = "rollback", conflicts_with = "file")]
+    accept_backup_keys: bool,
+    /// A note for `cairn history`, such as a commit.
+    #[arg(long, value_name = "TEXT")]
+    note: Option<String>,
     /// Validate and show the difference, but change nothing. Without any cluster, only validate the file's text.
     #[arg(long)]
     dry_run: bool,
@@ -93,23 +108,14 @@ async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
     // Those who only look need no cluster token, though their environment may name its file.
     let token = args.token_file.as_ref().filter(|file| !args.dry_run || file.exists());
     let index = args.access.with_cluster_token(token).through_elections();
-    let (present, before) = Content::fetch(&index, 0).await?;
-    let mut next = match file {
-        Some(file) => file.content(&before.keys)?,
-        None => Content::fetch(&index, args.rollback.unwrap_or_default())
-            .await?
-            .1
-            .with_keys_of(&before)?,
-    };
+    let stored = Stored::fetch(&index, 0).await?;
     let rollout = Rollout::new(&index, &args.access.access, &args.router)?;
-    // After a restore, routers have a later version than the index.
-    let is_restored = match &present {
-        Some(present) => rollout.has_router_beyond(present).await?,
-        None => false,
-    };
-    if is_restored {
-        next.keys.distrust(&before.keys);
-    }
+    let lost = rollout.lost_revocations(&stored).await?;
+    let is_restored = lost.is_some() && stored.version.is_some();
+    let next = revocations::next_version(args, &index, file, &stored, lost).await?;
+    note_unknown_pools(&index, &next).await;
+
+    let (present, before) = (stored.version, stored.content);
     let changes = difference::between(&before, &next);
     if !args.json {
         print_changes(present.as_ref(), &changes);
@@ -170,6 +176,36 @@ async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Names the pools that no engine has, since such a name may be misspelt. A section may also precede its engines.
+async fn note_unknown_pools(index: &IndexAccess, next: &Content) {
+    let sections = next.settings.sections["pool"].as_array().into_iter().flatten();
+    let named = BTreeSet::from_iter(sections.filter_map(|pool| pool["name"].as_str()));
+    if named.is_empty() {
+        return;
+    }
+    let status = index.call(|mut admin| async move { admin.status(StatusRequest {}).await });
+    let Ok(status) = status.await else { return };
+
+    let of_routers = status
+        .pools
+        .iter()
+        .filter(|pool| pool.engines > 0)
+        .map(|pool| pool.pool.as_str());
+    let known = BTreeSet::from_iter(
+        status
+            .workers
+            .iter()
+            .map(|worker| worker.pool.as_str())
+            .chain(of_routers),
+    );
+    let others = Change::plain(&Vec::from_iter(known.iter().copied()).join(", "));
+    for name in named.difference(&known).filter(|_| !known.is_empty()) {
+        output::note(format!(
+            "warning: no engine has a pool with the name {name}; the pools are {others}"
+        ));
+    }
+}
+
 /// Why this author must not replace the present version.
 fn conflict(args: &ApplyArgs, present: Option<&v1::Version>, is_unchanged: bool) -> Option<String> {
     let Some(present) = present else {
@@ -198,11 +234,20 @@ async fn store(
     changes: &[String],
 ) -> anyhow::Result<v1::Version> {
     let rollback = args.rollback.map(|number| format!("rollback to version {number}"));
+    let note = args
+        .note
+        .as_deref()
+        .map(|note| note.chars().take(NOTE_CHARS_MAX).collect::<String>());
     let request = ApplyRequest {
         replaces,
         settings: next.settings.encode().into(),
         keys: next.keys.encode().into(),
-        detail: difference::summary(rollback, changes),
+        detail: difference::summary(
+            note.into_iter()
+                .chain(rollback)
+                .reduce(|one, other| format!("{one}; {other}")),
+            changes,
+        ),
     };
     let bytes = request.settings.len() + request.keys.len();
     ensure!(

@@ -5,6 +5,7 @@
 //! - `router_source` gives a new router the tenants, pools and queue of the others.
 //! - `directory` reads and writes the files.
 //! - `check` validates files, and prints their schemas.
+//! - `key` makes a tenant's key.
 
 mod address;
 mod authority;
@@ -13,6 +14,7 @@ mod cluster;
 mod directory;
 mod edits;
 mod host_list;
+mod key;
 mod role_files;
 mod router_source;
 
@@ -46,9 +48,14 @@ pub struct ConfigArgs {
 enum ConfigCommand {
     #[command(flatten)]
     Write(WriteCommand),
-    /// Check the files of roles and of `cairn apply`. Needs no cluster, and none of the keys or other files that they name. Also fails
+    /// Check the files of roles and of `cairn apply`, or the Helm chart's values. Needs no cluster, and none of the keys or other files that they name. Also fails
     /// for what is only a warning at start.
     Check(CheckArgs),
+    /// Make a tenant's key. Prints the key, which is stored nowhere, and its entry for `[tenant.keys]`.
+    Key {
+        /// A name for the key, such as that of its holder.
+        name: String,
+    },
     /// Print the JSON Schema of a kind of file, for editors.
     Schema {
         /// The kind of file [default: all, as one object].
@@ -140,6 +147,7 @@ pub fn run(args: ConfigArgs) -> anyhow::Result<()> {
     let (hosts, summary) = match args.command {
         ConfigCommand::Write(command) => execute(command, &args.dir)?,
         ConfigCommand::Check(files) => return check::check(files, &args.dir, args.json),
+        ConfigCommand::Key { name } => return key::make(&name, args.json),
         ConfigCommand::Schema { kind } => {
             check::schema(kind);
             return Ok(());

@@ -7,13 +7,13 @@ use chrono::{DateTime, SecondsFormat};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::apply::Content;
+use crate::apply::Stored;
 use crate::inspect::IndexAccess;
 
 /// Arguments of `cairn history`.
 #[derive(Args, Debug)]
 pub struct HistoryArgs {
-    /// Print a version of the configuration as TOML, without its keys [default: the present one].
+    /// Print a version of the configuration as TOML, without the content of key files [default: the present one].
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     show: Option<Option<u64>>,
     #[command(flatten)]
@@ -51,7 +51,8 @@ pub(crate) fn time(at_ms: u64) -> String {
 }
 
 fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
-    let (version, Content { settings, .. }) = block_on(Content::fetch(&args.access.through_elections(), number))?;
+    let Stored { version, content, .. } = block_on(Stored::fetch(&args.access.through_elections(), number))?;
+    let settings = content.settings;
     let version = version.context("the cluster has no configuration yet; `cairn apply FILE` stores one")?;
     if args.json {
         let page = json!({"version": version.number, "author": version.author, "time": time(version.at_ms),

@@ -104,7 +104,7 @@ pub fn run(args: IndexArgs) -> anyhow::Result<()> {
             if version > 0 {
                 output::note(format!(
                     "warning: the backup has version {version} of the configuration, which can bring back keys that were revoked since. \
-                     Routers keep a later version, but a new router takes this one. Run `cairn apply` with the latest file as soon as \
+                     Running routers keep their version, and routers that start wait. Run `cairn apply` with the latest file as soon as \
                      the index runs"
                 ));
             }

@@ -101,13 +101,16 @@ pub fn read_fleet(file: &Path) -> anyhow::Result<(FleetConfig, toml::Table)> {
     );
     config_text::warnings(&text).into_iter().for_each(ConfigWarning::report);
 
-    let invalid = || format!("{} is invalid", file.display());
-    let sections = "the file of `cairn apply` takes the sections [[tenant]], [[pool]] and [queue]";
-    let config: FleetConfig = toml::from_str(&text)
-        .map_err(|error| anyhow::anyhow!(config_text::fault(&error, &text, &settings::commented::<FleetConfig>())))
-        .with_context(|| format!("{}; {sections}", invalid()))?;
-    config.validate().with_context(invalid)?;
+    let config = parse_fleet(&text).with_context(|| format!("{} is invalid", file.display()))?;
     Ok((config, text.parse()?))
+}
+
+pub(crate) fn parse_fleet(text: &str) -> anyhow::Result<FleetConfig> {
+    let config: FleetConfig = toml::from_str(text)
+        .map_err(|error| anyhow::anyhow!(config_text::fault(&error, text, &settings::commented::<FleetConfig>())))
+        .context("the file of `cairn apply` takes the sections [[tenant]], [[pool]] and [queue]")?;
+    config.validate()?;
+    Ok(config)
 }
 
 fn check_role<R: Role>(file: &Path) -> anyhow::Result<()> {

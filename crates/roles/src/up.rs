@@ -6,7 +6,6 @@ mod data_lock;
 mod hints;
 mod load;
 mod monitoring;
-mod operator_token;
 mod peer_fetch;
 mod plan;
 mod report;
@@ -16,6 +15,7 @@ mod supervise;
 #[cfg(test)]
 mod tests;
 mod tier;
+mod tokens;
 
 use std::path::PathBuf;
 use std::str::FromStr;

@@ -6,11 +6,10 @@ pub(crate) mod for_training;
 mod picker;
 mod pool;
 mod queue;
+mod tenant;
 mod training;
 pub(crate) mod validate;
 pub(crate) mod warnings;
-
-use std::path::PathBuf;
 
 use cairn_checks::Check;
 use cairn_index::Role;
@@ -23,6 +22,7 @@ pub use picker::{PickerConfig, PickerTls};
 pub use pool::{IgnoredSalt, PASS_THROUGH, PoolConfig};
 pub(crate) use pool::{read_template, routing_policy};
 pub use queue::{QueueConfig, TargetsConfig};
+pub use tenant::{TenantConfig, key_entry};
 pub use training::TrainingConfig;
 
 /// The start of the subject of warnings about saved changes that aren't in effect.
@@ -83,6 +83,12 @@ pub struct Config {
     pub tenant: Vec<TenantConfig>,
     /// File with further `[[tenant]]` sections; empty for none. The router follows its changes without a restart.
     pub tenants_file: String,
+    /// File with further `[[tenant]]` and `[[pool]]` sections, and a `[queue]` that replaces this file's; empty for none. The router
+    /// follows its changes, and starts even if it is invalid.
+    pub fleet_file: String,
+    /// File with one secret for the cache salts of all tenants that have `keys` and no `secret_file`; empty for none. Each
+    /// tenant's salts also depend on its name.
+    pub tenant_secret_file: String,
     /// Paths below `/v1/` that tenants may use although routers don't know them, such as `/v1/videos`, each with its subpaths.
     /// All tenants share whatever an engine keeps there.
     pub tenant_paths: Vec<String>,
@@ -272,66 +278,6 @@ impl EngineConfig {
     }
 }
 
-/// A tenant under `[[tenant]]`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct TenantConfig {
-    /// Unique name, used in error messages.
-    #[schemars(example = "team-a")]
-    pub name: String,
-    /// File with the API key that its clients send as `Authorization: Bearer` or `x-api-key`; several during a rotation, one
-    /// a line.
-    #[schemars(example = "/etc/cairn/team-a.key")]
-    pub api_key_file: PathBuf,
-    /// File with the secret that its cache salts are derived with; tenants with the same secret share a cache. Without it, the
-    /// secret is derived from the first API key.
-    #[serde(default)]
-    #[schemars(example = "/etc/cairn/team-a.secret")]
-    pub secret_file: Option<PathBuf>,
-    /// The tenant's share of the engines' time while requests wait, relative to other tenants.
-    #[serde(default = "one")]
-    pub weight: u32,
-    /// The priority class of its requests, from `queue.classes`.
-    #[serde(default)]
-    pub class: String,
-    /// The highest class number that a header can select. Unset: that of `class`, or 0.
-    #[serde(default)]
-    #[schemars(example = 0)]
-    pub highest_class: Option<i32>,
-    /// The only models and adapters that the tenant may use. Unset: all.
-    #[serde(default)]
-    #[schemars(example = ["my-model"])]
-    pub models: Option<Vec<String>>,
-}
-
-impl TenantConfig {
-    /// A tenant with default settings.
-    #[must_use]
-    pub fn new(name: &str, api_key_file: PathBuf) -> Self {
-        Self {
-            name: name.into(),
-            api_key_file,
-            secret_file: None,
-            weight: 1,
-            class: String::new(),
-            highest_class: None,
-            models: None,
-        }
-    }
-
-    /// The warnings about the sections of one file, if they have settings that don't do what they say.
-    pub(crate) fn warnings(sections: &[Self]) -> impl Iterator<Item = ConfigWarning> {
-        let remedy = "give the other tenants higher weights, or this one a lower highest_class";
-        let has_no_weight = sections.iter().any(|tenant| tenant.weight == 0);
-        let weight = has_no_weight.then(|| ConfigWarning::new("tenant.weight", "0 counts as 1", remedy));
-        let has_no_name = sections.iter().any(|tenant| tenant.name.trim().is_empty());
-        let problem = "is empty, so logs and reports can't tell this tenant from requests without one";
-        weight
-            .into_iter()
-            .chain(has_no_name.then(|| ConfigWarning::new("tenant.name", problem, "write a name")))
-    }
-}
-
 impl Default for Config {
     fn default() -> Self {
         Self {
@@ -351,6 +297,8 @@ impl Default for Config {
             source_file: String::new(),
             tenant: Vec::new(),
             tenants_file: String::new(),
+            fleet_file: String::new(),
+            tenant_secret_file: String::new(),
             tenant_paths: Vec::new(),
             queue: QueueConfig::default(),
             picker: PickerConfig::default(),
@@ -417,6 +365,16 @@ impl Config {
     #[must_use]
     pub fn has_tenants(&self) -> bool {
         !self.tenant.is_empty() || !self.tenants_file.is_empty()
+    }
+
+    /// The settings of the host, which need a restart. The sections that can change are removed, so that no code reads stale ones.
+    pub(crate) fn of_host(&self) -> Self {
+        Self {
+            tenant: Vec::new(),
+            pool: self.pool.iter().map(PoolConfig::of_host).collect(),
+            queue: QueueConfig::default(),
+            ..self.clone()
+        }
     }
 
     /// `security`, with the operators' token from the top of the file if it is set there.

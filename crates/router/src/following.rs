@@ -1,7 +1,7 @@
 //! The source `cluster`: takes each version of the cluster's configuration from the view.
 //!
 //! The router serves nobody until it has a version, and never returns to an older one (INV-19). A version that it can't use still
-//! revokes keys.
+//! revokes keys. So does one that may lack revocations: that of a node that catches up, or of a backup (INV-20).
 
 mod kept;
 
@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::{Sealed, Stamp};
-use cairn_routing::ViewState;
 
-use crate::access::tenants::Clients;
-use crate::config::{Config, PoolConfig};
+use crate::access::rule::{Clients, Listed};
+use crate::config::PoolConfig;
 use crate::live::document::{Keys, Settings};
 use crate::live::{Live, Progress, Update, aliases_in};
 use crate::model_files::hub::Hub;
@@ -25,12 +24,17 @@ const INDEX_WAIT: Duration = Duration::from_secs(3);
 /// Time after which a refused version is tried again. An operator may have copied the tokenizer meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Maximum number of revoked keys that a router tells a restored index about. They take 80 KB of its notes.
+const REPORTED_KEYS_MAX: usize = 10_000;
+
 /// The present version in the view.
 struct Offer {
     cluster: String,
     stamp: Stamp,
     settings: Sealed,
     keys: Sealed,
+    /// Whether it is known to have all revocations since before the router's start.
+    is_certain: bool,
 }
 
 struct Follower {
@@ -49,8 +53,9 @@ pub(crate) async fn run(operator: Arc<Operator>, kept: Option<Kept>) {
         kept: kept.map(Arc::new),
         operator: Arc::clone(&operator),
     };
+    follower.note_revoked();
     let is_current = async {
-        while view.state() != ViewState::Current {
+        while !view.has_caught_up() {
             view.configuration_changed().await;
         }
     };
@@ -64,7 +69,10 @@ pub(crate) async fn run(operator: Arc<Operator>, kept: Option<Kept>) {
         }
         // A later version may have arrived meanwhile.
         let refused = follower.live.progress.lock().refused;
-        if follower.offer().is_none_or(|offer| Some(offer.stamp) == refused) {
+        if follower
+            .offer()
+            .is_none_or(|offer| !offer.is_certain || Some(offer.stamp) == refused)
+        {
             let _ = tokio::time::timeout(RETRY_INTERVAL, view.configuration_changed()).await;
         }
     }
@@ -77,12 +85,11 @@ impl Follower {
         let index = view.index();
         let registry = index.registry();
         let (version, keys) = registry.configurations.present()?;
-        let is_next = match self.kept.as_ref().filter(|kept| kept.cluster == registry.cluster) {
-            Some(kept) => version.stamp.supersedes(kept.stamp()),
-            // A node without a quorum may lack revocations.
-            None => view.state() == ViewState::Current,
-        };
+        let own = self.kept.as_ref().filter(|kept| kept.cluster == registry.cluster);
+        let is_certain = view.has_caught_up() && !registry.history.is_restored();
+        let is_next = own.map_or(is_certain, |kept| version.stamp.supersedes(kept.stamp()));
         is_next.then(|| Offer {
+            is_certain,
             cluster: registry.cluster.clone(),
             stamp: version.stamp,
             settings: version.settings.clone(),
@@ -91,7 +98,7 @@ impl Follower {
     }
 
     async fn take(&mut self, offer: Offer) {
-        let stamp = offer.stamp;
+        let (stamp, is_certain) = (offer.stamp, offer.is_certain);
         let decode = move || {
             (
                 Settings::decode(offer.settings.bytes()),
@@ -99,10 +106,13 @@ impl Follower {
             )
         };
         let (settings, keys) = blocking(decode).await;
+        if !is_certain {
+            return self.revoke(keys.ok()).await;
+        }
         let next = keys
             .clone()
             .and_then(|keys| Kept::new(offer.cluster, stamp, settings?, keys));
-        let next = next.and_then(|next| check_against_host(&self.live.host, &next.config.pool).map(|()| next));
+        let next = next.and_then(|next| self.live.host.check_further_pools(&next.config.pool).map(|()| next));
 
         let unloaded = next
             .as_ref()
@@ -174,6 +184,7 @@ impl Follower {
     async fn keep(&mut self, next: Kept) {
         let (next, host) = (Arc::new(next), Arc::clone(&self.live.host));
         self.kept = Some(Arc::clone(&next));
+        self.note_revoked();
         let saved = blocking(move || next.save(&host.data_dir)).await;
         if let Err(problem) = &saved {
             tracing::error!(problem, "can't keep the cluster's configuration for a restart");
@@ -190,6 +201,11 @@ impl Follower {
 
     async fn serve(&self, problem: Option<String>) {
         let Some(kept) = self.kept.clone() else { return };
+        // Keys may have been revoked while this router was down, and the backup doesn't tell.
+        let is_restored = self.operator.cluster.view().index().registry().history.is_restored();
+        if is_restored && self.live.tenants.clients() == Clients::Unknown {
+            return;
+        }
         let (live, stamp) = (Arc::clone(&self.live), kept.stamp());
         let marked = blocking(move || put(&live, &kept)).await;
         self.operator.cluster.rebuilt().await;
@@ -201,42 +217,31 @@ impl Follower {
         self.report();
     }
 
+    fn note_revoked(&self) {
+        if let Some(kept) = &self.kept {
+            *self.live.revoked.lock() = (kept.stamp(), kept.keys.latest_revoked(REPORTED_KEYS_MAX));
+        }
+    }
+
     fn report(&self) {
         self.operator.load_sync.send_notes(findings::notes(&self.operator));
     }
 }
 
-/// Puts a version into force. No version opens a router that was closed.
-///
-/// # Errors
-/// The router can't record that it has tenants.
+/// Puts a version into force, like [`Live::put`].
 fn put(live: &Live, kept: &Kept) -> Result<(), String> {
-    let (host, config) = (&live.host, &kept.config);
-    let has_had_tenants = !config.tenant.is_empty()
-        || (live.tenants.clients() == Clients::Tenants && !host.is_exposed())
-        || (kept.keys.had_tenants && !host.open)
-        || live.mark.keeps_closed();
-    let marked = if has_had_tenants { live.mark.record() } else { Ok(()) };
-    let is_closed = has_had_tenants || host.is_exposed();
+    let config = &kept.config;
     live.put(Update {
-        clients: if is_closed { Clients::Tenants } else { Clients::Any },
+        listed: match (config.tenant.is_empty(), kept.keys.had_tenants) {
+            (false, _) => Listed::Now,
+            (true, true) => Listed::Earlier,
+            (true, false) => Listed::Never,
+        },
         tenants: kept.keys.tenants_of(&config.tenant),
-        pools: [&host.pool[..], &config.pool].concat(),
+        pools: [&live.host.pool[..], &config.pool].concat(),
         aliases: aliases_in(&config.pool),
         queue: config.queue.clone(),
-    });
-    marked
-}
-
-fn check_against_host(host: &Config, pools: &[PoolConfig]) -> Result<(), String> {
-    match pools.iter().find(|pool| !pool.policy.is_empty()) {
-        Some(pool) if host.policy_decides_who_is_served() => Err(format!(
-            "[[pool]] {} sets a policy, which could end the key check of the router at pass_through_url. Use `cairn policy` \
-             instead, or set pass_through_checks_keys in this router's file",
-            pool.name
-        )),
-        Some(_) | None => Ok(()),
-    }
+    })
 }
 
 async fn check_tokenizers(pools: Vec<PoolConfig>, hub: &Arc<Hub>) -> Result<(), String> {

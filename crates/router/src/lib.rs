@@ -67,7 +67,7 @@ mod upstream;
 
 pub use config::{
     Config, ConfigError, EngineConfig, Follow, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig,
-    QueueConfig, SAVED_FILE, TenantConfig, TrainingConfig, finding_of,
+    QueueConfig, SAVED_FILE, TenantConfig, TrainingConfig, finding_of, key_entry,
 };
 pub use live::files::listed_tenants;
 pub use live::{document, stays_closed};

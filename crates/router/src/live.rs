@@ -1,7 +1,7 @@
 //! The settings that change while a router runs: its tenants, pools and queue.
 //!
 //! They have one source. `files` reads the router's own files, and the module `following` the cluster's `document`. Both call
-//! [`Live::put`]. All other code reads these sections from here, because [`Config`] has only those of the start.
+//! [`Live::put`]. All other code reads these sections from here, because [`Live::host`] lacks them.
 
 mod digests;
 pub mod document;
@@ -17,7 +17,8 @@ use cairn_telemetry::ConfigWarning;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::access::tenants::{Clients, Tenant, Tenants};
+use crate::access::rule::Listed;
+use crate::access::tenants::{Tenant, Tenants};
 use crate::config::{Config, Follow, PoolConfig, QueueConfig};
 pub(crate) use digests::Digests;
 use mark::Mark;
@@ -35,12 +36,14 @@ pub fn stays_closed(config: &Config) -> bool {
 
 /// The settings in force.
 pub(crate) struct Live {
-    /// The router's configuration at its start.
+    /// The settings that need a restart; see [`Config::of_host`].
     pub host: Arc<Config>,
     pub tenants: Arc<Tenants>,
     pub mark: Mark,
     /// How far the router has followed the cluster.
     pub progress: Mutex<Progress>,
+    /// The version that the router keeps, and the fingerprints of its latest revoked keys.
+    pub revoked: Mutex<(Stamp, Vec<u64>)>,
     sections: ArcSwap<Sections>,
     /// Held during a change.
     inputs: Mutex<Inputs>,
@@ -62,7 +65,7 @@ pub(crate) struct Sections {
 
 /// The next settings, as a source has read them.
 pub(crate) struct Update {
-    pub clients: Clients,
+    pub listed: Listed,
     pub tenants: Vec<Tenant>,
     pub pools: Vec<PoolConfig>,
     pub aliases: AliasMap,
@@ -87,26 +90,29 @@ struct Inputs {
 }
 
 impl Live {
-    /// Has the pools and the queue of `host`, but no tenants. A router that follows the cluster serves nobody yet.
-    pub(crate) fn new(host: Arc<Config>) -> Self {
+    /// Has the pools and the queue of `config`, but no keys. A router that follows the cluster serves nobody yet.
+    pub(crate) fn new(config: Config) -> Self {
         let live = Self {
+            host: Arc::new(config.of_host()),
             tenants: Arc::default(),
-            mark: Mark::new(&host),
+            mark: Mark::new(&config),
             progress: Mutex::default(),
+            revoked: Mutex::default(),
             sections: ArcSwap::default(),
             inputs: Mutex::default(),
             changed: Notify::new(),
-            host,
         };
-        live.put(Update {
-            clients: match live.host.follow {
-                Follow::File => Clients::Any,
-                Follow::Cluster => Clients::Unknown,
+        // The mark isn't written before the router has started.
+        let _ = live.put(Update {
+            listed: match config.follow {
+                Follow::File if config.has_tenants() => Listed::Now,
+                Follow::File => Listed::Never,
+                Follow::Cluster => Listed::Unread,
             },
             tenants: Vec::new(),
-            pools: live.host.pool.clone(),
-            aliases: aliases_in(&live.host.pool),
-            queue: live.host.queue.clone(),
+            aliases: aliases_in(&config.pool),
+            pools: config.pool,
+            queue: config.queue,
         });
         live
     }
@@ -122,8 +128,18 @@ impl Live {
     }
 
     /// Puts settings into force for new requests. The fleet and the routing core follow after [`Live::changed`].
-    pub(crate) fn put(&self, update: Update) {
+    ///
+    /// # Errors
+    /// The settings are in force, but the router can't record that it has tenants.
+    pub(crate) fn put(&self, update: Update) -> Result<(), String> {
         let mut inputs = self.inputs.lock();
+        let access = (self.tenants.access()).next(&self.host, update.listed, self.mark.keeps_closed());
+        let marked = if access.has_had_tenants {
+            self.mark.record()
+        } else {
+            Ok(())
+        };
+
         let config = Config {
             pool: update.pools,
             queue: update.queue,
@@ -136,15 +152,16 @@ impl Live {
 
         let sections = Sections {
             generation: self.sections().generation + 1,
-            digests: Digests::of((update.clients, &update.tenants), &config, &update.aliases),
+            digests: Digests::of((access.clients, &update.tenants), &config, &update.aliases),
             gateway_queue: Arc::new(self.for_gateways(&config.queue, &inputs.objectives)),
             pools: config.pool,
             aliases: update.aliases,
             queue: Arc::new(config.queue),
         };
         self.sections.store(Arc::new(sections));
-        self.tenants.set(update.clients, update.tenants);
+        self.tenants.set(access, update.tenants);
         self.changed.notify_one();
+        marked
     }
 
     /// Makes the objectives of gateways priority classes.
@@ -200,7 +217,7 @@ mod tests {
     fn picker_keeps_the_silent_limit_without_a_stream() {
         let mut config = Config::default();
         config.queue.keep_alive_without_stream = Some(true);
-        let sections = Live::new(Arc::new(config)).sections();
+        let sections = Live::new(config).sections();
         assert!(sections.queue.keeps_json_alive());
         assert!(!sections.gateway_queue.keeps_json_alive());
     }

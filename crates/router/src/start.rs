@@ -15,7 +15,6 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::access::engine_keys::EngineKeys;
-use crate::access::tenants::Clients;
 use crate::assemble::assemble;
 use crate::config::{Config, ConfigError, Follow};
 use crate::driver::Driver;
@@ -129,7 +128,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let (front, files) = build(config, &credentials)?;
     let front = Arc::new(front);
     let live = &front.cluster.live;
-    let has_tenants = live.tenants.clients() == Clients::Tenants;
+    let has_tenants = live.tenants.access().has_had_tenants;
     live.mark.begin(has_tenants);
     if has_tenants {
         live.mark
@@ -250,7 +249,7 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     check_sources(config)?;
     let (front, files) = build(config.clone(), &credentials)?;
     let live = &front.cluster.live;
-    if live.tenants.clients() == Clients::Tenants {
+    if live.tenants.access().has_had_tenants {
         live.mark
             .check()
             .map_err(|problem| StartError::file("data_dir", problem))?;
@@ -433,8 +432,8 @@ fn build(config: Config, credentials: &Credentials) -> Result<(Front, Option<Fil
     let routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
-    let live = Arc::new(Live::new(Arc::new(config)));
-    let files = (live.host.follow == Follow::File).then(|| FileSource::open(&live, credentials));
+    let live = Arc::new(Live::new(config.clone()));
+    let files = (live.host.follow == Follow::File).then(|| FileSource::open(&live, &config, credentials));
     let files = files
         .transpose()
         .map_err(|problem| StartError::file("tenants", problem))?;

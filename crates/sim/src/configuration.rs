@@ -1,4 +1,4 @@
-//! Operators apply versions of the cluster's configuration, and routers take them (INV-19).
+//! Operators apply versions of the cluster's configuration, and routers take them (INV-19 and INV-20).
 //!
 //! The leader proposes the commands of an apply one by one. So a leader change interrupts an apply, and two applies can mix.
 
@@ -30,6 +30,8 @@ pub(crate) struct Operators {
     committed: u64,
     /// The latest version that each router has served with, in all its runs.
     served: Vec<u64>,
+    /// The latest version at each router's start. Any version may have revoked a key.
+    at_start: Vec<u64>,
 }
 
 impl Operators {
@@ -41,7 +43,12 @@ impl Operators {
             applied: Vec::new(),
             committed: 0,
             served: vec![0; plan.routers],
+            at_start: vec![0; plan.routers],
         }
+    }
+
+    pub(crate) fn note_start(&mut self, router: usize) {
+        self.at_start[router] = self.committed;
     }
 
     fn random_bytes(&mut self) -> Vec<u8> {
@@ -135,25 +142,41 @@ impl Simulation {
             offered.at_ms = change.at_ms;
         }
 
+        let is_certain = match self.plan.bug {
+            Some(Bug::LaggingNodeTrusted | Bug::AnyVersionTaken) => process.quorum_age_us <= STALE_US,
+            _ => process
+                .caught_up_at
+                .is_some_and(|entry| process.view.applied().0 >= entry),
+        };
         let is_next = match process.version {
             Some(own) if self.plan.bug == Some(Bug::AnyVersionTaken) => offered != own,
             Some(own) => offered.supersedes(own),
-            None => process.quorum_age_us <= STALE_US,
+            None => true,
         };
-        if is_next {
+        if is_next && is_certain {
             process.version = Some(offered);
             self.record("router takes a version", &[router as u64, offered.number]);
             self.check_served(router, offered);
         }
     }
 
-    /// INV-19: a router never returns to an older version.
+    /// INV-19: a router never returns to an older version. INV-20: it takes none that was replaced before it started.
     fn check_served(&mut self, router: usize, taken: Stamp) {
         self.count_check("INV-19");
         let last = std::mem::replace(&mut self.operators.served[router], taken.number);
         if taken.number < last {
             let what = format!("router {router} returned from version {last} to {}", taken.number);
             self.violated("INV-19", what);
+        }
+
+        self.count_check("INV-20");
+        let at_start = self.operators.at_start[router];
+        if taken.number < at_start {
+            let what = format!(
+                "router {router} started after version {at_start}, and took {}",
+                taken.number
+            );
+            self.violated("INV-20", what);
         }
     }
 

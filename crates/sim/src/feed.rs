@@ -66,11 +66,17 @@ impl Simulation {
         if !process.up || process.generation != generation {
             return;
         }
-        if !process.isolated && self.cluster.leader.is_some() {
+        let has_quorum = !process.isolated && self.cluster.leader.is_some();
+        if has_quorum {
             self.cluster.nodes[node].quorum_at = self.now;
         }
         for router in 0..self.routers.len() {
             if self.routers[router].up && self.routers[router].subscribed_to == Some(node) {
+                if has_quorum {
+                    self.routers[router]
+                        .caught_up_at
+                        .get_or_insert(self.cluster.log.len() as u64);
+                }
                 self.feed_frame(node, router, FeedFrame::Idle);
             }
         }

@@ -41,11 +41,13 @@ pub enum Bug {
     AnyVersionTaken,
     /// Routers order the versions of the configuration by the leaders' clocks (INV-19).
     ClocksTrusted,
+    /// Routers that start take the version of any node that has a quorum (INV-20).
+    LaggingNodeTrusted,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::NodeSkipsCommand,
         Self::ViewSkipsEntry,
         Self::SnapshotClaimsMore,
@@ -64,6 +66,7 @@ impl Bug {
         Self::RepetitionUnnoticed,
         Self::AnyVersionTaken,
         Self::ClocksTrusted,
+        Self::LaggingNodeTrusted,
     ];
 }
 

@@ -27,6 +27,8 @@ pub(crate) struct RouterProcess {
     pub(crate) view: IndexState,
     /// The version of the configuration that it serves with. It is on disk, so it outlasts a crash.
     pub(crate) version: Option<Stamp>,
+    /// An entry that its node has found to include all that was committed before the router started.
+    pub(crate) caught_up_at: Option<u64>,
     /// The registry version that its routing core has, and the fleet's id for each worker of that.
     registry_version: u64,
     pub(crate) workers: BTreeMap<WorkerId, WorkerId>,
@@ -51,6 +53,7 @@ impl RouterProcess {
             up: true,
             view: IndexState::new(),
             version: None,
+            caught_up_at: None,
             registry_version: u64::MAX,
             workers: BTreeMap::new(),
             subscribed_to: None,
@@ -91,7 +94,8 @@ impl Simulation {
         let boot = self.routers[router].generation.0 + 1;
         self.routers[router] = RouterProcess {
             up: false,
-            version: self.routers[router].version,
+            // At times, a new router takes its place.
+            version: self.routers[router].version.filter(|_| !boot.is_multiple_of(2)),
             ..RouterProcess::new(&self.plan, boot)
         };
         self.fleet.restart_router(router, boot);
@@ -104,6 +108,7 @@ impl Simulation {
         if self.routers[router].generation == generation && !self.routers[router].up {
             self.routers[router].up = true;
             self.record("router starts", &[router as u64]);
+            self.operators.note_start(router);
             // Frames have only the latest deaths, so the router misses those from the time when it was down.
             self.requests.iter_mut().for_each(|request| request.deaths = 0);
             self.start_router(router);

@@ -18,7 +18,7 @@ use crate::partition::UserId;
 use crate::pattern;
 use crate::resp::{ARGUMENT_BYTES_MAX, Parsed, Parser, Protocol, Reply};
 use crate::tier::Tier;
-use crate::users::DEFAULT_USER;
+use crate::users::{DEFAULT_USER, Login};
 use crate::wire::{Socket, Wire};
 
 /// How long a client may take for the next part of a value or a reply. The transfer holds memory meanwhile.
@@ -42,6 +42,7 @@ pub struct Session {
     wire: Wire,
     parser: Parser,
     user: Option<UserId>,
+    login: Option<Login>,
     id: i64,
     name: Bytes,
     subscriptions: Subscriptions,
@@ -72,6 +73,7 @@ impl Session {
             wire: Wire::new(socket, STALL_MAX),
             parser: Parser::default(),
             user: None,
+            login: None,
             id,
             name: Bytes::new(),
             subscriptions: Subscriptions::default(),
@@ -87,6 +89,7 @@ impl Session {
 
     fn set_user(&mut self, user: Option<UserId>) {
         self.user = user;
+        self.login = None;
         self.parser.set_authenticated(user.is_some());
     }
 
@@ -100,7 +103,7 @@ impl Session {
     }
 
     async fn serve(&mut self) -> io::Result<()> {
-        loop {
+        while self.is_admitted() {
             let next = match self.parser.next(&mut self.wire.input) {
                 Ok(Parsed::Incomplete) => {
                     self.wire.flush().await?;
@@ -127,6 +130,12 @@ impl Session {
             }
             self.wire.flush_if_full().await?;
         }
+        Ok(())
+    }
+
+    /// A connection ends when its password is removed.
+    fn is_admitted(&mut self) -> bool {
+        self.login.as_mut().is_none_or(|login| login.is_valid(&self.tier.users))
     }
 
     /// Waits for input, and sends events meanwhile.
@@ -140,6 +149,9 @@ impl Session {
                 tracing::debug!(client = self.id, "subscriber is too slow; closing its connection");
                 return Ok(Next::Close);
             };
+            if !self.is_admitted() {
+                return Ok(Next::Close);
+            }
             self.subscriptions.write(&event, self.protocol, &mut self.wire.output);
             while let Some(event) = self.subscriptions.try_next() {
                 self.subscriptions.write(&event, self.protocol, &mut self.wire.output);
@@ -286,6 +298,10 @@ impl Session {
     fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), &'static str> {
         let user = self.tier.authenticate(name, password)?;
         self.set_user(Some(user));
+        // Some clients send the two in the other order.
+        let mut logins = [password, name].map(|password| Login::new(user, password));
+        let is_swapped = !logins[0].is_valid(&self.tier.users);
+        self.login = logins.into_iter().nth(usize::from(is_swapped));
         Ok(())
     }
 

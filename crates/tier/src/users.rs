@@ -83,6 +83,37 @@ impl CredentialFiles for PasswordFile {
     }
 }
 
+/// The password with which a connection was admitted.
+pub struct Login {
+    user: UserId,
+    password: Box<[u8]>,
+    /// The passwords with which it was last compared.
+    compared: Option<Arc<SecretSet>>,
+}
+
+impl Login {
+    /// The login of a user whose password was right.
+    pub fn new(user: UserId, password: &[u8]) -> Self {
+        Self {
+            user,
+            password: password.into(),
+            compared: None,
+        }
+    }
+
+    /// Whether the user's file still has the password.
+    pub fn is_valid(&mut self, users: &Users) -> bool {
+        let Some(user) = users.users.get(usize::from(self.user)) else {
+            return true;
+        };
+        let passwords = user.passwords.current();
+        if !(self.compared.as_ref()).is_some_and(|compared| Arc::ptr_eq(compared, &passwords)) {
+            self.compared = passwords.matches(&self.password).then(|| Arc::clone(&passwords));
+        }
+        self.compared.is_some()
+    }
+}
+
 /// All users. Without configured users, everybody is the user `default`.
 pub struct Users {
     users: Vec<User>,

@@ -123,7 +123,7 @@ impl v1::admin_server::Admin for Service {
                 .map_err(forwarding_failed);
         }
         self.node.catch_up(None).await?;
-        self.version(request.get_ref().version).map(Response::new)
+        self.version(request.get_ref().version).await.map(Response::new)
     }
 
     async fn routers(&self, request: Request<v1::RoutersRequest>) -> Result<Response<v1::RoutersReply>, Status> {

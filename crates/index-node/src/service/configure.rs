@@ -142,12 +142,17 @@ impl Service {
     }
 
     /// A version with its settings. The number 0 stands for the present version, which also has keys.
-    pub(super) fn version(&self, number: u64) -> Result<v1::ConfigurationReply, Status> {
+    pub(super) async fn version(&self, number: u64) -> Result<v1::ConfigurationReply, Status> {
+        let without_version = v1::ConfigurationReply {
+            feature_level: self.node.level_of_next_change().await.0,
+            is_restored: (self.node.consensus).read(|state| state.registry().history.is_restored()),
+            ..v1::ConfigurationReply::default()
+        };
         let all = self.configurations();
         let number = if number == 0 { all.present_number() } else { number };
         let Some(version) = all.versions().find(|version| version.stamp.number == number) else {
             return match (number, all.versions().next()) {
-                (0, _) => Ok(v1::ConfigurationReply::default()),
+                (0, _) => Ok(without_version),
                 (_, None) => Err(Status::not_found("nothing was applied yet")),
                 (_, Some(oldest)) => Err(Status::not_found(format!(
                     "there is no version {number}; the index has the versions {} to {}",
@@ -161,6 +166,7 @@ impl Service {
             version: Some(described(version)),
             settings: version.settings.bytes().to_vec().into(),
             keys: keys.map(|(_, keys)| keys.bytes().to_vec()).unwrap_or_default().into(),
+            ..without_version
         })
     }
 

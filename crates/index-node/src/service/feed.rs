@@ -1,6 +1,7 @@
 //! The `Feed` service: streams to subscribers, and single overlap queries.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cairn_blocks::BlockKey;
@@ -76,6 +77,7 @@ impl v1::feed_server::Feed for Service {
             _subscribed: Subscribers::add(&self.node, &message.follower, level),
             name: message.follower,
             position: 0,
+            committed: Arc::new(AtomicU64::new(u64::MAX)),
         };
         tokio::spawn(subscriber.run(message.applied_index, message.digest));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -153,6 +155,8 @@ struct Subscriber {
     _subscribed: Subscribed,
     /// Log position up to which the subscriber is complete.
     position: u64,
+    /// A position that includes all that was committed before the subscription. The maximum until this node knows one.
+    committed: Arc<AtomicU64>,
 }
 
 /// The end of a stream, with the status that is sent to the subscriber, if any.
@@ -161,7 +165,17 @@ struct Disconnect(Option<Status>);
 impl Subscriber {
     async fn run(mut self, index: u64, digest: u64) {
         self.node.metrics.subscribers.inc();
-        let Disconnect(status) = match self.serve(index, digest).await {
+        let (node, committed) = (Arc::clone(&self.node), Arc::clone(&self.committed));
+        let find_committed = async move {
+            while node.catch_up(None).await.is_err() {}
+            committed.store(node.feed.applied(), Ordering::Relaxed);
+            std::future::pending().await
+        };
+        let served = tokio::select! {
+            served = self.serve(index, digest) => served,
+            never = find_committed => never,
+        };
+        let Disconnect(status) = match served {
             Ok(()) => Disconnect(None),
             Err(end) => end,
         };
@@ -176,6 +190,7 @@ impl Subscriber {
         let frame = v1::FeedFrame {
             applied_index: self.position,
             quorum_age_ms: self.node.consensus.quorum_age_ms(),
+            is_behind: self.position < self.committed.load(Ordering::Relaxed),
             frame: Some(frame),
         };
         match tokio::time::timeout(SUBSCRIBER_TIMEOUT, self.frames.send(Ok(frame))).await {

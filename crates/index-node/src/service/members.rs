@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_net::cause_of;
-use cairn_net::security::AllRights;
+use cairn_net::security::{Caller, Callers};
 use cairn_proto::v1;
 use cairn_raft_store::{ChangeError, Peer};
 use tonic::{Request, Response, Status};
@@ -82,7 +82,8 @@ impl Service {
     /// The leader sends the cluster token to the address that a caller names. Every router's host has the operators' token, and
     /// could so get the right to apply. A node that lags doesn't know whether there is a configuration, so it first catches up.
     pub(super) async fn check_may_name_address<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        if request.extensions().get::<AllRights>().is_some() {
+        let callers = request.extensions().get::<Callers>();
+        if callers.is_some_and(|callers| callers.has_rights_of(Caller::IndexNode)) {
             return Ok(());
         }
         self.node.catch_up(None).await?;

@@ -233,9 +233,17 @@ async fn node_without_quorum_serves_reads_with_their_age() {
     .await;
     assert_eq!(reply.workers.len(), 1, "the state is still readable");
     assert_eq!(agent.cached_tokens(&all[leader], 3, BLOCKS).await.unwrap(), 128);
+    let mut feed = crate::feed::follow(&all[leader], 0, 0).await;
+    for _ in 0..5 {
+        assert!(feed.message().await.unwrap().unwrap().is_behind);
+    }
     for i in (0..3).filter(|i| *i != leader) {
         cluster.restart(i).await;
     }
+    cairn_testkit::bounded("the node catches up", async {
+        while feed.message().await.unwrap().unwrap().is_behind {}
+    })
+    .await;
     agent.push_until(4, BLOCKS).await;
     cluster.agree().await;
 }

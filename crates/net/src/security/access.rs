@@ -1,10 +1,13 @@
-//! Rejects gRPC calls that the sent token doesn't admit.
+//! Rejects gRPC calls that the sent token doesn't admit, and ends those whose token is removed.
 
 use std::convert::Infallible;
-use std::future::{Ready, ready};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::future::Either;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, TryFutureExt, ready};
+use hyper::body::{Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -12,14 +15,85 @@ use tonic::server::NamedService;
 use tonic::transport::server::TcpConnectInfo;
 
 use super::token::bearer;
+use super::token_files::Tokens;
 use super::{Caller, Credentials};
 
 /// Longest name of a call that is repeated in an error.
 const CALL_BYTES_MAX: usize = 64;
 
-/// The extension of a call that has the cluster token, or needs none.
-#[derive(Clone, Copy)]
-pub struct AllRights;
+/// The callers whose token a call has. It is an extension of each admitted call.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Callers([Option<Caller>; Caller::ALL.len()]);
+
+impl Callers {
+    /// Whether the call has the token of `caller` or the cluster token, or needs none.
+    #[must_use]
+    pub fn has_rights_of(self, caller: Caller) -> bool {
+        self.0.contains(&Some(caller)) || self.0.contains(&Some(Caller::IndexNode))
+    }
+
+    fn of(tokens: &Tokens, sent: &[u8]) -> Self {
+        if tokens.of(Caller::IndexNode).is_none() {
+            return Self(Caller::ALL.map(Some));
+        }
+        // Compares with all tokens before deciding, so that the time doesn't reveal which token is similar.
+        Self(Caller::ALL.map(|caller| tokens.of(caller)?.matches(sent).then_some(caller)))
+    }
+}
+
+/// The token with which a call was admitted.
+#[derive(Clone)]
+struct Pass {
+    credentials: Credentials,
+    sent: Arc<[u8]>,
+    callers: Callers,
+    /// The tokens with which `sent` was last compared.
+    compared: Arc<Tokens>,
+}
+
+impl Pass {
+    fn is_valid(&mut self) -> bool {
+        let tokens = self.credentials.tokens();
+        if !Arc::ptr_eq(&tokens, &self.compared) {
+            if Callers::of(&tokens, &self.sent) != self.callers {
+                return false;
+            }
+            self.compared = Arc::clone(&tokens);
+        }
+        true
+    }
+
+    fn guard(self, body: Body) -> Body {
+        Body::new(GuardedBody { body, pass: self })
+    }
+}
+
+/// A request's or a reply's stream, which fails once its token is removed.
+struct GuardedBody {
+    body: Body,
+    pass: Pass,
+}
+
+impl hyper::body::Body for GuardedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if !self.pass.is_valid() {
+            // After a rotation, the caller has the new token and only needs to call again.
+            return Poll::Ready(Some(Err(Status::unavailable("the token of this call was removed"))));
+        }
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
 
 /// A gRPC service that checks the token of each call.
 #[derive(Clone)]
@@ -39,22 +113,23 @@ impl Credentials {
     }
 
     /// Checks a call of `service` (`Admin`) by the `authorization` header.
-    fn admit(&self, service: &str, call: &str, authorization: Option<&[u8]>) -> Result<(), Status> {
+    fn admit(&self, service: &str, call: &str, authorization: Option<&[u8]>) -> Result<Pass, Status> {
         let tokens = self.tokens();
-        if tokens.of(Caller::IndexNode).is_none() {
-            return Ok(());
+        let sent = authorization.and_then(bearer).unwrap_or_default();
+        let known = Callers::of(&tokens, sent);
+        let callers = || known.0.iter().flatten();
+        if callers().any(|caller| caller.may_use(service)) {
+            return Ok(Pass {
+                credentials: self.clone(),
+                sent: sent.into(),
+                callers: known,
+                compared: Arc::clone(&tokens),
+            });
         }
-        let Some(authorization) = authorization else {
+        if authorization.is_none() {
             return Err(Status::unauthenticated(
                 "the token is missing; set cluster_token_file, or the token file of this role",
             ));
-        };
-        let sent = bearer(authorization).unwrap_or_default();
-        // Compares with all tokens before deciding, so that the time doesn't reveal which token is similar.
-        let known = Caller::ALL.map(|caller| tokens.of(caller)?.matches(sent).then_some(caller));
-        let callers = || known.iter().flatten();
-        if callers().any(|caller| caller.may_use(service)) {
-            return Ok(());
         }
         Err(match callers().next() {
             Some(caller) => {
@@ -80,37 +155,30 @@ impl<S: NamedService> NamedService for Guarded<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, B> Service<http::Request<B>> for Guarded<S>
+impl<S> Service<http::Request<Body>> for Guarded<S>
 where
-    S: Service<http::Request<B>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, Ready<Result<Self::Response, Infallible>>>;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let (service, call) = names(request.uri().path());
         let authorization = request.headers().get(http::header::AUTHORIZATION);
-        let Err(status) = self
-            .credentials
-            .admit(service, &call, authorization.map(http::HeaderValue::as_bytes))
-        else {
-            let sent = authorization
-                .and_then(|value| bearer(value.as_bytes()))
-                .unwrap_or_default();
-            if self
-                .credentials
-                .tokens()
-                .of(Caller::IndexNode)
-                .is_none_or(|tokens| tokens.matches(sent))
-            {
-                request.extensions_mut().insert(AllRights);
+        let authorization = authorization.map(http::HeaderValue::as_bytes);
+        let status = match self.credentials.admit(service, &call, authorization) {
+            Ok(pass) => {
+                request.extensions_mut().insert(pass.callers);
+                let reply = self.service.call(request.map(|body| pass.clone().guard(body)));
+                return reply.map_ok(|reply| reply.map(|body| pass.guard(body))).boxed();
             }
-            return Either::Left(self.service.call(request));
+            Err(status) => status,
         };
         if let Some(left_out) = self.credentials.shared.refused_calls.take() {
             let client = request.extensions().get::<TcpConnectInfo>();
@@ -119,7 +187,7 @@ where
                 .map(|address| address.to_string());
             tracing::warn!(client, call, reason = status.message(), left_out, "rejected a call");
         }
-        Either::Right(ready(Ok(status.into_http())))
+        ready(Ok(status.into_http())).boxed()
     }
 }
 
@@ -144,7 +212,9 @@ mod tests {
 
     fn admits(credentials: &Credentials, token: &str, path: &str) -> Result<(), Status> {
         let (service, call) = names(path);
-        credentials.admit(service, &call, Some(format!("Bearer {token}").as_bytes()))
+        credentials
+            .admit(service, &call, Some(format!("Bearer {token}").as_bytes()))
+            .map(drop)
     }
 
     #[test]

@@ -35,9 +35,8 @@ impl Secret {
     /// # Errors
     /// The file has only other variables, which may be the secrets of other services. The text follows the file's name.
     pub fn first_to_send(content: &[u8]) -> Result<Option<&[u8]>, String> {
-        let whole = line::trim(content);
-        if whole.len() > 1 && whole.starts_with(b"#") && !whole.iter().any(u8::is_ascii_whitespace) {
-            return Ok(Some(whole));
+        if Self::is_commented(content) {
+            return Ok(Some(line::trim(content)));
         }
 
         let mut first_variable = None;
@@ -54,6 +53,13 @@ impl Secret {
                 "has no secret, and line {number} sets a variable other than `API_KEY=`; write only the secret, in quotes"
             )),
         }
+    }
+
+    /// Whether a file is one word with a leading `#`. That may be a revoked secret, so it admits nobody.
+    #[must_use]
+    pub fn is_commented(content: &[u8]) -> bool {
+        let whole = line::trim(content);
+        whole.len() > 1 && whole.starts_with(b"#") && !whole.iter().any(u8::is_ascii_whitespace)
     }
 
     /// What a client may mean by `sent`: the text itself, or the secret in it. Processes of 0.10.0 send the whole line of

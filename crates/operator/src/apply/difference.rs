@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_cli::output::counted;
 use cairn_index::{CHANGE_TEXT_BYTES_MAX, Change};
+use cairn_router::TenantConfig;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::version::Content;
@@ -26,7 +28,7 @@ pub(super) fn between(old: &Content, new: &Content) -> Vec<String> {
             let mut parts = values(was.unwrap_or(&Value::Null), is, "");
             parts.extend(match kind {
                 "pool" => was.and_then(|was| template(old, was, new, is)).into_iter().collect(),
-                _ => keys(old, new, name, was.is_none()),
+                _ => keys(old, was, new, is),
             });
             match was {
                 Some(_) => lines.extend(line('~', &title, parts)),
@@ -89,7 +91,10 @@ fn values(old: &Value, new: &Value, path: &str) -> Vec<String> {
             .flat_map(|table| table.keys()),
     );
     let mut parts = Vec::new();
-    for key in keys.into_iter().filter(|key| !path.is_empty() || *key != "name") {
+    for key in keys
+        .into_iter()
+        .filter(|key| !path.is_empty() || !["name", "keys"].contains(&key.as_str()))
+    {
         let is_table = |value: &Value| value.is_object() || value.is_null();
         match (&old[key], &new[key]) {
             (was, is) if was == is => {}
@@ -108,14 +113,21 @@ fn template(old: &Content, was: &Value, new: &Content, is: &Value) -> Option<Str
     (before != after).then(|| "another text of the chat template".to_owned())
 }
 
-fn keys(old: &Content, new: &Content, name: &str, is_added: bool) -> Vec<String> {
-    let (old, new) = (&old.keys, &new.keys);
-    let (added, revoked) = (new.count_beyond(old, name), old.count_beyond(new, name));
+fn keys(old: &Content, was: Option<&Value>, new: &Content, is: &Value) -> Vec<String> {
+    let (old, new, name) = (&old.keys, &new.keys, is["name"].as_str().unwrap_or_default());
+    let (added, revoked) = (new.beyond(old, name), old.beyond(new, name));
+    let listed = |keys: &[_], section: Option<&Value>, verb: &str| {
+        let tenant = section.and_then(|section| TenantConfig::deserialize(section).ok());
+        let names = Vec::from_iter(keys.iter().filter_map(|key| Some(tenant.as_ref()?.key_name(key))));
+        format!("{} {verb} ({})", counted(keys.len() as u64, "key"), names.join(", "))
+    };
+    let is_renamed = added.is_empty() && revoked.is_empty() && was.is_some_and(|was| was["keys"] != is["keys"]);
     let parts = [
-        (added > 0, format!("{} added", counted(added as u64, "key"))),
-        (revoked > 0, format!("{} revoked", counted(revoked as u64, "key"))),
+        (!added.is_empty(), listed(&added, Some(is), "added")),
+        (!revoked.is_empty(), listed(&revoked, was, "revoked")),
+        (is_renamed, "the same keys with other names".to_owned()),
         (
-            new.count(name) == 0 && (is_added || revoked > 0),
+            new.count(name) == 0 && (was.is_none() || !revoked.is_empty()),
             "no key, so its clients get status 401".to_owned(),
         ),
         (

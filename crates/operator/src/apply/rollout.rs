@@ -13,6 +13,7 @@ use futures::future::join_all;
 use http::Method;
 use serde::Serialize;
 
+use super::Stored;
 use crate::inspect::IndexAccess;
 use crate::inspect::access::AccessArgs;
 
@@ -62,11 +63,13 @@ impl<'a> Rollout<'a> {
         Ok(Self { index, access, named })
     }
 
-    /// Whether a router has a later version than the index's `present` one.
-    pub(super) async fn has_router_beyond(&self, present: &Version) -> anyhow::Result<bool> {
+    /// The revoked keys that routers know, if the index may lack some: it was restored, or a router has a later version.
+    pub(super) async fn lost_revocations(&self, stored: &Stored) -> anyhow::Result<Option<Vec<u64>>> {
+        let at_ms = stored.version.as_ref().map_or(0, |version| version.at_ms);
         let routers = self.listed().await?;
-        let mut states = routers.iter().filter_map(|router| router.state.as_ref());
-        Ok(states.any(|state| state.version_at_ms > present.at_ms))
+        let states = Vec::from_iter(routers.into_iter().filter_map(|router| router.state));
+        let is_behind = stored.is_restored || states.iter().any(|state| state.version_at_ms > at_ms);
+        Ok(is_behind.then(|| states.into_iter().flat_map(|state| state.revoked_keys).collect()))
     }
 
     /// Waits until each router serves with the version, or won't. Unless the version `is_new`, a refusal may be outdated.
@@ -134,7 +137,7 @@ impl<'a> Rollout<'a> {
             let page = format!("{url}/cairn/routers");
             let asked = self.access.request(Method::GET, &page, Bytes::new());
             let problem = match tokio::time::timeout(REPORTED_WITHIN, asked).await {
-                Ok(Ok(page)) if listed.iter().any(|router| page["router"] == router.name) => return None,
+                Ok(Ok(page)) if listed.iter().any(|router| is_same(router, &page)) => return None,
                 Ok(Ok(_)) => {
                     "doesn't report to this index; check its `index`, and that it reaches those nodes".to_owned()
                 }
@@ -149,6 +152,11 @@ impl<'a> Rollout<'a> {
             .filter(|url| listed.iter().all(|router| router.url != **url));
         join_all(others.map(ask)).await.into_iter().flatten().collect()
     }
+}
+
+/// Whether a router's page is that of a listed router. Several may have the same name.
+fn is_same(router: &RouterStatus, page: &serde_json::Value) -> bool {
+    page["router"] == router.name && page["url"].as_str().unwrap_or_default() == router.url
 }
 
 fn outcome((place, phase): (String, Phase)) -> Outcome {

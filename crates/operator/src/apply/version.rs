@@ -1,15 +1,20 @@
 //! Makes the content of a version from a file, or from a stored version.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
+use cairn_index::FeatureLevel;
 use cairn_proto::v1::{self, ConfigurationRequest};
+use cairn_router::TenantConfig;
 use cairn_router::document::{FleetConfig, Keys, Settings};
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::inspect::IndexAccess;
 
 /// What the index stores of a version.
-#[derive(Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub(crate) struct Content {
     pub settings: Settings,
     pub keys: Keys,
@@ -43,35 +48,67 @@ impl File {
     }
 }
 
-impl Content {
-    /// A stored version; the number 0 stands for the present one. Only that has keys. A cluster without versions has empty content.
-    pub(crate) async fn fetch(index: &IndexAccess, version: u64) -> anyhow::Result<(Option<v1::Version>, Self)> {
+/// A version as the index has it.
+pub(crate) struct Stored {
+    /// `None` if the cluster has no version. The content is then empty.
+    pub version: Option<v1::Version>,
+    pub content: Content,
+    /// The level at which the next version would be stored.
+    pub level: FeatureLevel,
+    /// Whether the present version is that of a backup.
+    pub is_restored: bool,
+}
+
+impl Stored {
+    /// The number 0 stands for the present version. Only that has keys.
+    pub(crate) async fn fetch(index: &IndexAccess, version: u64) -> anyhow::Result<Self> {
         let request = ConfigurationRequest { version };
         let reply = (index.call_of_level_3(|mut admin| async move { admin.configuration(request).await })).await?;
-        let Some(found) = reply.version else {
-            return Ok((None, Self::default()));
-        };
-        let unreadable = |problem| anyhow!("cannot read version {}: {problem}", found.number);
-        let content = Self {
-            settings: Settings::decode(&reply.settings).map_err(unreadable)?,
-            keys: match reply.keys.is_empty() {
-                true => Keys::default(),
-                false => Keys::decode(&reply.keys).map_err(unreadable)?,
-            },
-        };
-        Ok((Some(found), content))
+        let mut content = Content::default();
+        if let Some(found) = &reply.version {
+            let unreadable = |problem| anyhow!("cannot read version {}: {problem}", found.number);
+            content.settings = Settings::decode(&reply.settings).map_err(unreadable)?;
+            if !reply.keys.is_empty() {
+                content.keys = Keys::decode(&reply.keys).map_err(unreadable)?;
+            }
+        }
+        Ok(Self {
+            version: reply.version,
+            content,
+            level: FeatureLevel(reply.feature_level),
+            is_restored: reply.is_restored,
+        })
+    }
+}
+
+impl Content {
+    /// The sections `[[tenant]]`.
+    pub(super) fn tenants(&self) -> Vec<TenantConfig> {
+        Vec::deserialize(&self.settings.sections["tenant"]).unwrap_or_default()
     }
 
-    /// These settings with the keys of the `present` version.
-    pub(super) fn with_keys_of(self, present: &Self) -> anyhow::Result<Self> {
+    /// These settings with the keys of the `present` version, also under `keys`.
+    pub(super) fn with_keys_of(mut self, present: &Self) -> anyhow::Result<Self> {
         let tenants = |content: &Self| {
             let config = content.settings.config();
             config
                 .map(|config| config.tenant)
                 .map_err(|problem| anyhow!("a version is no longer valid: {problem}"))
         };
+        let (present_tenants, restored) = (tenants(present)?, tenants(&self)?);
+        let named = HashMap::<_, _>::from_iter(
+            present_tenants
+                .iter()
+                .filter_map(|own| Some((&own.name, own.keys.as_ref()?))),
+        );
+        for (at, tenant) in restored.iter().enumerate() {
+            let keys = named.get(&tenant.name).copied();
+            if keys.is_some() || tenant.keys.is_some() {
+                self.settings.sections["tenant"][at]["keys"] = json!(keys.cloned().unwrap_or_default());
+            }
+        }
         Ok(Self {
-            keys: present.keys.kept_for(&tenants(present)?, &tenants(&self)?),
+            keys: present.keys.kept_for(&present_tenants, &restored),
             settings: self.settings,
         })
     }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 /// Arguments of `cairn config check`.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
-    /// Files of roles or of `cairn apply`, or `-` for standard input [default: all such files in --dir and in its hosts' directories].
+    /// Files of roles or of `cairn apply`, the chart's values as YAML, or `-` for standard input [default: all such files in --dir and in its hosts' directories].
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
     /// Kind of the files that aren't named after theirs, as router.toml is.
@@ -29,9 +29,13 @@ pub fn check(args: CheckArgs, dir: &Path, as_json: bool) -> anyhow::Result<()> {
     let mut results = Vec::new();
     let mut invalid = Vec::new();
     for file in &files {
-        let kind = FileKind::of_name(file).unwrap_or(args.kind);
         let name = file.display().to_string();
-        let checked = kind.check(file);
+        let (kind, checked) = if file.extension().is_some_and(|end| end == "yaml" || end == "yml") {
+            ("values", cairn_roles::check_chart_values(file).map(|()| Vec::new()))
+        } else {
+            let kind = FileKind::of_name(file).unwrap_or(args.kind);
+            (kind.name(), kind.check(file))
+        };
         let is_valid = checked.as_ref().is_ok_and(Vec::is_empty);
         match &checked {
             _ if as_json => {}
@@ -45,7 +49,7 @@ pub fn check(args: CheckArgs, dir: &Path, as_json: bool) -> anyhow::Result<()> {
         }
         results.push(json!({
             "file": name,
-            "kind": kind.name(),
+            "kind": kind,
             "valid": is_valid,
             "error": checked.as_ref().err().map(|error| format!("{error:#}")),
             "config_warnings": checked.unwrap_or_default(),

@@ -12,7 +12,15 @@ const ROUTER_FILE: &str = "router.toml";
 /// Where `install.sh` puts the files of a host's directory.
 const INSTALLED: &str = "/etc/cairn";
 /// The keys with which a router that follows its file gets its tenants, pools and queue.
-const SECTIONS: [&str; 5] = ["tenants_file", "aliases_file", "queue", "pool", "tenant"];
+const SECTIONS: [&str; 7] = [
+    "tenants_file",
+    "fleet_file",
+    "tenant_secret_file",
+    "aliases_file",
+    "queue",
+    "pool",
+    "tenant",
+];
 const OR_APPLY: &str = "Or let all routers follow the cluster, with follow = \"cluster\" and `cairn apply`";
 
 /// What a router needs so that it doesn't differ from the others.
@@ -189,18 +197,26 @@ impl Router {
     fn named_files(&self) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
         let config = &self.config;
         let mut tenants = config.tenant.clone();
-        if !config.tenants_file.is_empty() {
-            let path = self.copy_of(config.tenants_file.as_ref())?;
+        for file in [&config.tenants_file, &config.fleet_file]
+            .into_iter()
+            .filter(|file| !file.is_empty())
+        {
+            let path = self.copy_of(file.as_ref())?;
             let list = config_file::parse::<Config>(&config_file::text(&path)?, &settings::commented::<Config>());
             let invalid = || format!("the tenants in {} are invalid; correct them", path.display());
             tenants.extend(list.with_context(invalid)?.tenant);
         }
 
         let templates = config.pool.iter().map(|pool| &pool.chat_template);
-        let lists = templates.chain([&config.tenants_file, &config.aliases_file]);
+        let lists = templates.chain([
+            &config.tenants_file,
+            &config.fleet_file,
+            &config.aliases_file,
+            &config.tenant_secret_file,
+        ]);
         let mut named = BTreeSet::from_iter(lists.filter(|path| !path.is_empty()).map(PathBuf::from));
         for tenant in tenants {
-            named.insert(tenant.api_key_file);
+            named.extend(tenant.key_file().map(PathBuf::from));
             named.extend(tenant.secret_file);
         }
         // `aliases_file` may be the router's own file.

@@ -1,6 +1,6 @@
 //! `cairn policy`: sets the routing policy of a pool for the whole cluster.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::{SetPolicyRequest, StatusRequest};
@@ -12,6 +12,7 @@ use http::Method;
 use serde_json::json;
 
 use super::IndexAccess;
+use crate::apply::Stored;
 use crate::author::Author;
 use crate::client_changes;
 
@@ -77,6 +78,14 @@ async fn own_name(args: &PolicyArgs) -> anyhow::Result<String> {
     Ok(args.pool.clone())
 }
 
+/// The pool's `policy` in the cluster's configuration.
+async fn applied_policy(args: &PolicyArgs) -> anyhow::Result<Option<String>> {
+    let stored = Stored::fetch(&args.access.through_elections(), 0).await?;
+    let pools = stored.content.settings.config().map_err(anyhow::Error::msg)?.pool;
+    let own = pools.into_iter().filter(|pool| pool.name == args.pool);
+    Ok(own.map(|pool| pool.policy).find(|policy| !policy.is_empty()))
+}
+
 /// Runs the command.
 pub fn run(mut args: PolicyArgs) -> anyhow::Result<()> {
     let policy = if args.policy == "default" {
@@ -97,6 +106,17 @@ pub fn run(mut args: PolicyArgs) -> anyhow::Result<()> {
     if status.workers.iter().all(|worker| worker.pool != args.pool) {
         args.pool = block_on(own_name(&args))?;
     }
+    let applied = match status.configuration {
+        Some(_) => block_on(applied_policy(&args))?,
+        None => None,
+    };
+    if let Some(applied) = applied.as_ref().filter(|_| !policy.is_empty()) {
+        bail!(
+            "nothing was changed, because the applied file sets policy = \"{applied}\" for the pool {}, which takes precedence. Change \
+             or remove that line, and run `cairn apply`",
+            args.pool
+        );
+    }
     if policy != PASS_THROUGH {
         let of_pool = status.findings.into_iter().filter(|finding| finding.pool == args.pool);
         let changes = Vec::from_iter(of_pool.filter_map(ClientChange::of));
@@ -110,6 +130,7 @@ pub fn run(mut args: PolicyArgs) -> anyhow::Result<()> {
         let request = args.author.request(request.clone());
         async move { admin.set_policy(request).await }
     }))?;
+    args.policy = applied.unwrap_or(args.policy);
     if args.json {
         output::line(json!({"pool": args.pool, "policy": args.policy}).to_string());
     } else {

@@ -1,6 +1,7 @@
 //! `cairn report`: what caches saved, why tokens were computed, and the work and latency of each model, class and tenant.
 
 mod cells;
+mod keys;
 mod peers;
 mod prometheus;
 mod savings;
@@ -16,6 +17,7 @@ use clap::Args;
 use serde_json::json;
 
 use self::cells::duration;
+use self::keys::KeyUses;
 use self::prometheus::Prometheus;
 use self::savings::{Savings, Tiers, print_comparison, print_tiers};
 use self::traffic::Traffic;
@@ -75,6 +77,7 @@ struct Report {
     savings: Savings,
     tiers: Vec<Tiers>,
     traffic: Traffic,
+    keys: KeyUses,
     /// Where the savings and the traffic are from.
     source: String,
     traffic_source: String,
@@ -98,6 +101,7 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
             "tiers": report.tiers,
             "peers": savings.peers,
             "traffic": report.traffic.to_json(),
+            "keys": report.keys.to_json(),
             "engines": savings.engines,
             "comparison": comparison,
             "missing_routers": report.missing_routers,
@@ -119,6 +123,7 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
         output::line(format!("\nWork and latency of {period}, {}", report.traffic_source));
         report.traffic.print();
     }
+    report.keys.print();
     Ok(())
 }
 
@@ -195,6 +200,17 @@ async fn from_routers(args: &ReportArgs) -> anyhow::Result<Report> {
     for place in lacking.filter(|place| !report.missing_routers.contains(place)) {
         let gap = format!("Work and latency lack the router {place}, which has failed.");
         report.gaps.push(gap);
+    }
+
+    // A key may be in use at any router, so a part of the list would mislead.
+    match routers.read(&args.access, "keys").await {
+        Ok(pages) if routers.missing.is_empty() => pages.iter().for_each(|(_, page)| report.keys.add(&page["keys"])),
+        Ok(pages) if pages.iter().any(|(_, page)| page["keys"] != json!([])) => {
+            report
+                .gaps
+                .push("The use of keys is unknown, because not every router has told it.".to_owned());
+        }
+        Ok(_) | Err(_) => {}
     }
     Ok(report)
 }

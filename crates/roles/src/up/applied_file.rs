@@ -48,7 +48,7 @@ impl AppliedFile {
     pub fn tenants(&self) -> Vec<TenantConfig> {
         let directory = self.path.parent().unwrap_or(&self.path);
         let located = |tenant: &TenantConfig| TenantConfig {
-            api_key_file: directory.join(&tenant.api_key_file),
+            api_key_file: (tenant.key_file()).map_or_else(PathBuf::new, |file| directory.join(file)),
             ..tenant.clone()
         };
         self.config.tenant.iter().map(located).collect()
@@ -89,6 +89,9 @@ impl AppliedFile {
         arguments.extend(["--router".to_owned(), plan.router_urls().join(",")]);
         if let Some(file) = &plan.operator_token_file {
             arguments.extend(["--operator-token-file".to_owned(), file.display().to_string()]);
+        }
+        if let Some(file) = &plan.tokens.all.cluster_token_file {
+            arguments.extend(["--token-file".to_owned(), file.display().to_string()]);
         }
         arguments
     }

@@ -50,16 +50,13 @@ impl Hints {
         lines.push(format!("  {cairn} status --index 127.0.0.1:{}{token}", plan.index[0]));
         if plan.has_tenants && key_file.is_none() {
             lines.push(format!(
-                "The routers serve only tenants, and no tenant with a readable key may use {model}. Add one before you send requests.\n\
+                "The routers serve only tenants, and no tenant with a readable key may use {model}. Add one, or send a key whose hash is listed.\n\
                  To serve everybody, remove all tenants, and set open = true."
             ));
         }
-        if let Some(file) = &plan.made_token {
+        if let Some(file) = plan.tokens.made_for_operators() {
             lines.push("Commands and the console need the operators' token, which is new at each start:".to_owned());
-            lines.push(format!(
-                "  export{}",
-                option("CAIRN_OPERATOR_TOKEN_FILE=", Some(file.path()))
-            ));
+            lines.push(format!("  export{}", option("CAIRN_OPERATOR_TOKEN_FILE=", Some(file))));
         }
         if let Some(file) = &plan.applied {
             let words = Vec::from_iter(file.arguments(plan).iter().map(|word| shell_word(word)));

@@ -18,9 +18,9 @@ use super::applied_file::AppliedFile;
 use super::data_lock::lock;
 use super::load::{self, Load};
 use super::monitoring::{MetricsPorts, Monitoring};
-use super::operator_token;
 use super::router_settings::{CLUSTER, RouterSettings};
 use super::tier::Tier;
+use super::tokens::Tokens;
 use super::{EngineSource, UpArgs, agents, peer_fetch};
 
 /// First ports of the other roles, as offsets from the first router's port. The offsets are fixed, so that the next
@@ -59,8 +59,8 @@ pub struct Plan {
     /// The token for the routers' own pages, if they have one.
     operator_token: Option<String>,
     pub operator_token_file: Option<PathBuf>,
-    /// The file of that token, if `cairn up` has made it.
-    pub made_token: Option<tempfile::NamedTempFile>,
+    /// The tokens of all roles.
+    pub tokens: Tokens,
     /// Whether the routers serve only tenants.
     pub has_tenants: bool,
     tenants: Vec<TenantConfig>,
@@ -120,9 +120,6 @@ impl Plan {
         let follow = applied.as_ref().map_or(Follow::File, |_| Follow::Cluster);
         settings.follow(follow).context("cannot use --router-config")?;
         settings.use_urls(&engines);
-        for warning in settings.warnings() {
-            output::note(format!("warning: --router-config: {warning}"));
-        }
         let load = args
             .load
             .then(|| Load::new(engines.len(), &mut settings, applied.as_ref(), &data));
@@ -163,10 +160,13 @@ impl Plan {
             engine_key_file.as_deref(),
             &data.join("router-1"),
         );
-        let made_token = operator_token::make_if_needed(&routers_config, &data)?;
+        let tokens = Tokens::make_if_needed(&routers_config, &data)?;
+        for warning in settings.warnings(tokens.all.cluster_token_file.is_some()) {
+            output::note(format!("warning: --router-config: {warning}"));
+        }
         let mut security = settings.config.effective_security();
-        if let Some(file) = &made_token {
-            security.operator_token_file = Some(file.path().to_owned());
+        if let Some(file) = tokens.made_for_operators() {
+            security.operator_token_file = Some(file.to_owned());
         }
         let operator_token = read_token(Caller::Operator, security.operator_token_file.as_deref())?;
         // Routers without an operators' token let their own host scrape. The metrics token has fewer rights than that token.
@@ -189,7 +189,7 @@ impl Plan {
             monitoring: Monitoring::write(&data, &metrics_ports, scrape_token.as_deref())?,
             operator_token,
             operator_token_file: security.operator_token_file,
-            made_token,
+            tokens,
             has_tenants: !tenants.is_empty()
                 || settings.config.has_tenants()
                 || cairn_router::stays_closed(&routers_config),
@@ -228,11 +228,7 @@ impl Plan {
             let models = tenant.models.as_ref();
             models.is_none_or(|models| models.iter().any(|name| name == model))
         };
-        let mut files = self
-            .tenants
-            .iter()
-            .filter(may_use)
-            .map(|tenant| tenant.api_key_file.as_path());
+        let mut files = self.tenants.iter().filter(may_use).filter_map(TenantConfig::key_file);
         files.find(|file| read_valid_secret(file).is_ok_and(|key| key.is_some()))
     }
 
@@ -327,6 +323,7 @@ impl Plan {
             i + 1,
             quoted(&self.data.join(format!("index-{}", i + 1))),
         );
+        text += &self.tokens.settings(&["cluster", "agent", "router", "operator"]);
         if self.tier.is_some() || self.applied.is_some() {
             // Routers credit a directory only from feature level 2 on, and an apply needs level 3.
             text.push_str("feature_level_delay_s = 0\n");
@@ -351,9 +348,10 @@ impl Plan {
         telemetry: &str,
     ) -> anyhow::Result<String> {
         let mut text = format!(
-            "data_dir = {}\nindex = [{}]\n\n[agent]\nid = \"agent-{n}\"\nhost = \"host-{n}\"\n\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n",
+            "data_dir = {}\nindex = [{}]\n{}\n[agent]\nid = \"agent-{n}\"\nhost = \"host-{n}\"\n\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n",
             quoted(&self.data.join(format!("agent-{}", i + 1))),
             self.index_addresses(),
+            self.tokens.settings(&["agent"]),
             n = i + 1,
         );
         for engine in engines {
@@ -387,9 +385,10 @@ impl Plan {
         if let Some(file) = &self.engine_key_file {
             let _ = writeln!(text, "engine_api_key_file = {}", quoted(file));
         }
-        if let Some(file) = &self.made_token {
-            let _ = writeln!(text, "security.operator_token_file = {}", quoted(file.path()));
-        }
+        text += &self.tokens.settings(match self.tokens.made_for_operators() {
+            Some(_) => &["router", "operator"],
+            None => &["router"],
+        });
         if args.access_log {
             text.push_str("access_log = true\n");
         }

@@ -187,6 +187,7 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], hints: &Hints, took: Durati
         let mut line = json!({
             "ready": true, "routers": routers, "index": index, "engines": plan.engines, "agents": agents,
             "pids": pids, "data": plan.data.display().to_string(), "operator_token_file": plan.operator_token_file,
+            "apply_token_file": plan.tokens.all.cluster_token_file,
         });
         if let Some(load) = &plan.load {
             line["load"] = load.to_json(&routers);

@@ -49,7 +49,7 @@ impl RouterSettings {
     }
 
     /// The keys that the file sets, but that don't have their usual effect in this cluster.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self, has_tokens: bool) -> Vec<String> {
         // The pattern names every field, so that a new one can't be forgotten.
         let Security {
             cluster_token_file,
@@ -70,11 +70,13 @@ impl RouterSettings {
             ("agent_token_file", agent_token_file),
             ("router_token_file", router_token_file),
         ];
-        let given = between_roles.into_iter().filter(|(_, file)| file.is_some());
+        let given = between_roles
+            .into_iter()
+            .filter(|(_, file)| file.is_some() && !has_tokens);
         let mut warnings = Vec::from_iter(given.map(|(key, _)| {
             format!(
-                "only the routers get security.{key}. The index nodes and agents of `cairn up` need no token, and accept everybody \
-                 on this host. To protect them, start them with `cairn index` and `cairn agent`"
+                "only the routers get security.{key}. While clients need no credential, the index nodes of `cairn up` accept \
+                 everybody on this host"
             )
         }));
         let followed = self.written.get("source_file").and_then(Value::as_str);

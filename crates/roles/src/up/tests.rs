@@ -50,7 +50,7 @@ fn plan(folder: &Path, text: &str, options: &[&str]) -> anyhow::Result<Planned> 
     Ok(Planned {
         routers: [read("router-1.toml")?.parse()?, read("router-2.toml")?.parse()?],
         agent_engine: agent.parse::<Table>()?["engine"][0].clone(),
-        warnings: RouterSettings::read(&file)?.warnings().concat(),
+        warnings: RouterSettings::read(&file)?.warnings(false).concat(),
     })
 }
 

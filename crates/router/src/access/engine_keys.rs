@@ -156,6 +156,12 @@ impl KeyFile {
         *self.last.lock() = Some(header);
         ConfigWarning::withdraw(&self.field);
 
+        if Secret::is_commented(content) {
+            let problem = "its only line begins with #, so that line is sent to the engines, but admits no client";
+            let remedy = "add the new key. If the key itself begins with #, put it into quotes";
+            ConfigWarning::new(&self.field, problem, remedy).costly().report();
+            return Ok(Vec::new());
+        }
         let listed = SecretFile::parse(content).secrets;
         let further = listed.iter().map(Secret::value).filter(|other| *other != key);
         Ok(std::iter::once(key).chain(further).map(<[u8]>::to_vec).collect())

@@ -10,7 +10,6 @@ use cairn_net::security::Credentials;
 use http::{HeaderMap, HeaderName, header};
 
 use super::tenants::Tenants;
-use crate::config::Config;
 use crate::headers::bearer_token;
 
 /// Header for the operator token if the request needs `authorization` for the engine's API key.
@@ -29,19 +28,13 @@ const PROXY_HEADERS: [HeaderName; 5] = [
 /// The check.
 pub(crate) struct OperatorAuth {
     credentials: Credentials,
-    /// Whether the router has started without any credential for clients.
-    has_started_open: bool,
     tenants: Arc<Tenants>,
 }
 
 impl OperatorAuth {
     /// Checks requests against the current operator token.
-    pub(crate) fn new(config: &Config, credentials: Credentials, tenants: Arc<Tenants>) -> Self {
-        Self {
-            credentials,
-            has_started_open: !config.has_credentials(),
-            tenants,
-        }
+    pub(crate) fn new(credentials: Credentials, tenants: Arc<Tenants>) -> Self {
+        Self { credentials, tenants }
     }
 
     /// The router's credentials.
@@ -66,7 +59,7 @@ impl OperatorAuth {
         if self.credentials.has_operator_token() {
             return sent.any(|sent| self.credentials.is_operator_token(sent));
         }
-        let trusts_loopback = self.has_started_open && !self.tenants.are_required();
+        let trusts_loopback = self.tenants.access().trusts_loopback;
         let is_local = peer.ip().to_canonical().is_loopback() && !is_proxied(headers) && names_loopback(headers);
         // The cluster token admits everything at the index nodes, so accepting the token gives no new right here.
         (trusts_loopback && is_local) || sent.any(|sent| self.credentials.is_cluster_token(sent))
@@ -96,6 +89,13 @@ pub(crate) fn is_from_foreign_page(headers: &HeaderMap) -> bool {
     !is_own
 }
 
+/// Whether a browser sends such a request of another origin's page without asking the server first.
+pub(crate) fn needs_no_preflight(method: &http::Method, headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE);
+    let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
+    method == http::Method::POST && !is_json && bearer_token(headers).is_none()
+}
+
 /// Whether a request was sent to a loopback address. Also `false` for a web page whose name was made to resolve to
 /// loopback.
 fn names_loopback(headers: &HeaderMap) -> bool {
@@ -114,6 +114,10 @@ fn names_loopback(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
+    fn open() -> Arc<Tenants> {
+        crate::live::Live::new(crate::config::Config::default()).tenants
+    }
+
     #[test]
     fn cluster_token_is_accepted_unless_operators_have_their_own() {
         let dir = tempfile::tempdir().unwrap();
@@ -131,7 +135,7 @@ mod tests {
             };
             let mut headers = HeaderMap::new();
             headers.insert(OPERATOR_HEADER, sent.parse().unwrap());
-            let auth = OperatorAuth::new(&Config::default(), security.load().unwrap(), Arc::default());
+            let auth = OperatorAuth::new(security.load().unwrap(), open());
             auth.allows(&headers, "10.0.0.1:9".parse().unwrap())
         };
         assert!(allows(false, cluster) && !allows(false, operator) && !allows(false, ""));
@@ -140,7 +144,7 @@ mod tests {
 
     #[test]
     fn without_a_token_only_direct_loopback_clients_are_operators() {
-        let auth = OperatorAuth::new(&Config::default(), Credentials::default(), Arc::default());
+        let auth = OperatorAuth::new(Credentials::default(), open());
         let allows = |peer: &str, name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::HOST, "127.0.0.1:8080".parse().unwrap());

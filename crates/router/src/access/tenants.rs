@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use cairn_net::security::Secret;
 use hmac::{Hmac, KeyInit, Mac};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::rule::{Access, Clients};
 use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::headers::sent_keys;
@@ -27,16 +30,12 @@ pub(crate) struct Tenant {
     pub secret: Vec<u8>,
 }
 
-/// Whom a router serves.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Clients {
-    /// It has no tenants, so all its clients share their caches.
-    #[default]
-    Any,
-    /// Only tenants, even if there is none.
-    Tenants,
-    /// Nobody, because it doesn't know its tenants yet.
-    Unknown,
+/// When a key was last used. It outlasts changes of the tenants.
+struct KeyUse {
+    /// Times in seconds since the Unix epoch.
+    known_since_s: u64,
+    /// 0: never.
+    last_s: AtomicU64,
 }
 
 /// The tenants in force.
@@ -46,23 +45,45 @@ pub(crate) struct Tenants(ArcSwap<Table>);
 /// No request reads all tenants.
 #[derive(Default)]
 struct Table {
-    clients: Clients,
+    access: Access,
     tenants: Vec<Tenant>,
     /// Positions in `tenants`. A client can't choose a key's hash, so the time of a search tells it nothing.
-    by_key: HashMap<KeyHash, usize>,
+    by_key: HashMap<KeyHash, (usize, Arc<KeyUse>)>,
     by_name: HashMap<String, usize>,
     /// For each value of `models`, up to two tenants with different secrets.
     by_models: Vec<Vec<usize>>,
 }
 
+impl Table {
+    /// The valid key that a client has sent, with the position of its tenant.
+    fn find(&self, headers: &http::HeaderMap) -> Option<(&KeyHash, usize, &KeyUse)> {
+        let sent = sent_keys(headers).map(|key| Secret::readings_of(key).map(hash));
+        let known = sent
+            .as_flattened()
+            .iter()
+            .filter_map(|key| self.by_key.get_key_value(key));
+        known
+            .map(|(key, (at, used))| (key, *at, &**used))
+            .max_by_key(|(_, at, _)| *at)
+    }
+}
+
 impl Tenants {
     /// Replaces the tenants. No two may have the same key.
-    pub(crate) fn set(&self, clients: Clients, tenants: Vec<Tenant>) {
+    pub(crate) fn set(&self, access: Access, tenants: Vec<Tenant>) {
+        let (before, known_since_s) = (self.0.load(), now_s());
+        let use_of = |key| match before.by_key.get(key) {
+            Some((_, used)) => Arc::clone(used),
+            None => Arc::new(KeyUse {
+                known_since_s,
+                last_s: AtomicU64::new(0),
+            }),
+        };
         let mut by_key = HashMap::new();
         let mut by_name = HashMap::new();
         let mut by_models = BTreeMap::<_, Vec<usize>>::new();
         for (at, tenant) in tenants.iter().enumerate() {
-            by_key.extend(tenant.keys.iter().map(|key| (*key, at)));
+            by_key.extend(tenant.keys.iter().map(|key| (*key, (at, use_of(key)))));
             by_name.insert(tenant.config.name.clone(), at);
             let alike = by_models.entry(&tenant.config.models).or_default();
             if alike.len() < 2 && alike.iter().all(|other| tenants[*other].secret != tenant.secret) {
@@ -71,7 +92,7 @@ impl Tenants {
         }
         let by_models = by_models.into_values().collect();
         self.0.store(Arc::new(Table {
-            clients,
+            access,
             tenants,
             by_key,
             by_name,
@@ -79,8 +100,12 @@ impl Tenants {
         }));
     }
 
+    pub(crate) fn access(&self) -> Access {
+        self.0.load().access
+    }
+
     pub(crate) fn clients(&self) -> Clients {
-        self.0.load().clients
+        self.access().clients
     }
 
     /// Whether every client has to be a tenant. Removing the last tenant doesn't open the router to everybody.
@@ -140,14 +165,13 @@ impl Tenants {
         client_salt: Option<&str>,
     ) -> Result<(String, Option<Arc<TenantConfig>>), ApiError> {
         let table = self.0.load();
-        match table.clients {
+        match table.access.clients {
             Clients::Any => return Ok((client_salt.unwrap_or_default().to_string(), None)),
             Clients::Unknown => return Err(unknown()),
             Clients::Tenants => {}
         }
 
-        let sent = sent_keys(headers).map(|key| Secret::readings_of(key).map(hash));
-        let Some(at) = sent.as_flattened().iter().filter_map(|key| table.by_key.get(key)).max() else {
+        let Some((_, at, used)) = table.find(headers) else {
             return Err(ApiError::new(
                 http::StatusCode::UNAUTHORIZED,
                 "authentication_error",
@@ -155,12 +179,39 @@ impl Tenants {
                 "the API key is missing or unknown; send the key of your tenant as `Authorization: Bearer` or `x-api-key`",
             ));
         };
-        let tenant = &table.tenants[*at];
+        // Threads share the key, so it is written only once a second.
+        let now_s = now_s();
+        if used.last_s.load(Ordering::Relaxed) != now_s {
+            used.last_s.store(now_s, Ordering::Relaxed);
+        }
+        let tenant = &table.tenants[at];
         Ok((
             hex::encode(hmac(&tenant.secret, client_salt.unwrap_or_default().as_bytes())),
             Some(Arc::clone(&tenant.config)),
         ))
     }
+
+    /// The name of the key that a client has sent.
+    pub(crate) fn key_name(&self, headers: &http::HeaderMap) -> Option<String> {
+        let table = self.0.load();
+        let (key, at, _) = table.find(headers)?;
+        Some(table.tenants[at].config.key_name(key))
+    }
+
+    /// When each key was last used, and since when this router knows that.
+    pub(crate) fn key_uses(&self) -> Value {
+        let table = self.0.load();
+        let describe = |(key, (at, used)): (&KeyHash, &(usize, Arc<KeyUse>))| {
+            let tenant = &table.tenants[*at].config;
+            let last_s = Some(used.last_s.load(Ordering::Relaxed)).filter(|at| *at > 0);
+            json!({"tenant": tenant.name, "key": tenant.key_name(key), "last_used_s": last_s, "known_since_s": used.known_since_s})
+        };
+        table.by_key.iter().map(describe).collect()
+    }
+}
+
+fn now_s() -> u64 {
+    crate::runtime::now_ms() / 1_000
 }
 
 fn unknown() -> ApiError {
@@ -176,6 +227,11 @@ pub(crate) fn hash(key: &[u8]) -> KeyHash {
 /// The secret of a tenant without a `secret_file`, from its first key.
 pub(crate) fn derived_secret(key: &[u8]) -> Vec<u8> {
     hmac(key, b"cairn tenant secret")
+}
+
+/// The secret of a tenant with named keys, from the secret of all tenants.
+pub(crate) fn secret_by_name(of_all: &[u8], tenant: &str) -> Vec<u8> {
+    hmac(of_all, format!("cairn tenant {tenant}").as_bytes())
 }
 
 fn hmac(secret: &[u8], text: &[u8]) -> Vec<u8> {
@@ -208,7 +264,7 @@ mod tests {
                 }
             }));
             let tenants = Tenants::default();
-            tenants.set(Clients::Tenants, all.clone());
+            tenants.set(Access::default(), all.clone());
             let grants = |models: &[String]| models[0] == "0";
             for own in &all {
                 let is_rival =

@@ -52,9 +52,9 @@ impl Config {
         !has_credential && !self.open && !self.is_local()
     }
 
-    /// Rejects an exposed router. One that follows the cluster serves only its tenants instead.
+    /// Rejects an exposed router. One whose tenants may come later serves only those instead.
     pub(crate) fn validate_exposure(&self) -> Result<(), ConfigError> {
-        if !self.is_exposed() || self.follow == Follow::Cluster {
+        if !self.is_exposed() || self.follow == Follow::Cluster || !self.fleet_file.is_empty() {
             return Ok(());
         }
 

@@ -13,6 +13,7 @@ impl Config {
         let own = [
             ("tenant", !self.tenant.is_empty()),
             ("tenants_file", !self.tenants_file.is_empty()),
+            ("fleet_file", !self.fleet_file.is_empty()),
             ("aliases_file", !has_own_aliases),
             ("queue", self.queue != QueueConfig::default()),
             ("pool", self.pool.iter().any(|pool| *pool != pool.of_host())),
@@ -34,6 +35,18 @@ impl Config {
             return Ok(());
         };
         Err(ConfigError::new(field, problem.into()))
+    }
+
+    /// Checks pools that aren't from the router's own file.
+    pub(crate) fn check_further_pools(&self, pools: &[PoolConfig]) -> Result<(), String> {
+        match pools.iter().find(|pool| !pool.policy.is_empty()) {
+            Some(pool) if self.policy_decides_who_is_served() => Err(format!(
+                "[[pool]] {} sets a policy, which could end the key check of the router at pass_through_url. Use `cairn policy` \
+                 instead, or set pass_through_checks_keys in this router's file",
+                pool.name
+            )),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Whether a pool's own `policy` could end the key check of another router, and so open this one.

@@ -115,6 +115,7 @@ impl Config {
         self.validate_training()?;
         self.validate_pass_through()?;
         self.validate_tenant_paths()?;
+        super::TenantConfig::validate_keys(&self.tenant)?;
         if let Some((field, other)) = self.shared_port() {
             return wrong(field, format!("has the same port as {other}; choose another one"));
         }

@@ -9,7 +9,7 @@ mod member_sync;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::{Command, FeatureLevel, IndexState, LogIndex, Registry, codec};
@@ -51,6 +51,8 @@ pub(crate) struct View {
     started: Instant,
     /// Log index that was applied last.
     applied: AtomicU64,
+    /// Whether the view has had all that was committed before the router started.
+    has_caught_up: AtomicBool,
     /// Number of installed snapshots.
     snapshots: AtomicU64,
     /// When the last frame arrived, in ms after `started`.
@@ -85,6 +87,7 @@ impl View {
             snapshots: AtomicU64::new(0),
             last_frame_ms: AtomicU64::new(0),
             quorum_age_ms: AtomicU64::new(0),
+            has_caught_up: AtomicBool::new(false),
             node: parking_lot::Mutex::new(String::new()),
             grace_began: parking_lot::Mutex::new(None),
             state: AtomicU8::new(0),
@@ -132,6 +135,11 @@ impl View {
             1 => ViewState::Last,
             _ => ViewState::Current,
         }
+    }
+
+    /// Whether the view has had all that was committed before the router started. A node that catches up serves older entries.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.has_caught_up.load(Ordering::Acquire)
     }
 
     /// A copy of the registry.
@@ -405,6 +413,9 @@ impl FeedSubscriber {
             if frame.quorum_age_ms <= STALE_MS {
                 // The view isn't current before a snapshot is complete.
                 if snapshot.is_empty() && self.view.applied() > 0 {
+                    if !frame.is_behind && !self.view.has_caught_up.swap(true, Ordering::AcqRel) {
+                        self.view.configuration_changed.notify_one();
+                    }
                     self.view.set_state(ViewState::Current, &*self.sink);
                 }
             } else if self.nodes.count() > 1 && (may_leave_stale || subscribed.elapsed() > STALE_PAUSE) {

@@ -59,7 +59,7 @@ impl Kept {
                 "{path} can't be used ({problem}); move it away, and the router gets the configuration from the index"
             )
         };
-        let mut kept: Self = decode(&bytes).map_err(unusable)?;
+        let mut kept: Self = decode(&bytes, FORMAT).map_err(unusable)?;
         kept.config = kept.settings.config().map_err(unusable)?;
         Ok((cluster.is_empty() || cluster == kept.cluster).then_some(kept))
     }

@@ -11,7 +11,8 @@ use hyper::body::Body;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::access::operator_auth::is_from_foreign_page;
+use super::models_of_engines;
+use crate::access::operator_auth::{is_from_foreign_page, needs_no_preflight};
 use crate::api::Endpoint;
 use crate::api::routes::{CHECKS, Resolved, Route, resolve};
 use crate::body::{form, may_be_object};
@@ -219,7 +220,7 @@ fn reject_foreign_page(front: &Front, route: Route, parts: &http::request::Parts
     let is_allowed = || cors::allowed_origin(&front.config.cors_origins, &parts.headers).is_some();
     let message = if is_for_operators {
         "web pages of other origins may not use operators' paths; send the request without `Origin`"
-    } else if route == Route::Unlisted && !is_allowed() {
+    } else if route == Route::Unlisted && needs_no_preflight(&parts.method, &parts.headers) && !is_allowed() {
         "this path may administer an engine, so only the web pages in `cors_origins` may use it"
     } else {
         return None;
@@ -340,6 +341,11 @@ async fn serve_other(
         endpoints::serve(&front.operator, parts, body, peer).await
     } else if path == "/metrics" && (method == Method::GET || method == Method::HEAD) {
         endpoints::metrics(&front.operator, parts, peer).await
+    } else if route == Route::Own
+        && (method == Method::GET || method == Method::HEAD)
+        && models_of_engines::decide(front)
+    {
+        models_of_engines::serve(front, path, &parts.headers).await
     } else {
         let approvers = front.proxy.approvers_of(route, &parts.headers).await;
         let first = answer(front, route, method, &parts.uri, &parts.headers, Some(&approvers));

@@ -34,7 +34,7 @@ pub(crate) fn name_in(path: &str) -> Option<String> {
     path.strip_prefix("/v1/models/").map(str::to_owned)
 }
 
-fn describe(
+pub(super) fn describe(
     preparer: &Preparer,
     path: &str,
     headers: &HeaderMap,

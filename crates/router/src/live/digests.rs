@@ -9,7 +9,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::access::tenants::{Clients, Tenant, hash};
+use crate::access::rule::Clients;
+use crate::access::tenants::{Tenant, hash};
 use crate::config::{Config, PoolConfig, QueueConfig, TenantConfig};
 
 /// One digest for each kind of section.
@@ -68,6 +69,7 @@ fn of_tenants(clients: Clients, tenants: &[Tenant]) -> String {
         let TenantConfig {
             name,
             api_key_file: _,
+            keys: _,
             secret_file: _,
             weight,
             class,

@@ -1,6 +1,7 @@
 //! The cluster's configuration: the file of `cairn apply`, and the two documents that the index stores of it.
 
 mod keys;
+mod revoked;
 pub(crate) mod stored;
 
 use std::collections::{BTreeMap, HashSet};
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 use crate::config::{Config, ConfigError, PoolConfig, QueueConfig, TenantConfig, read_template};
 pub use keys::Keys;
+pub use revoked::REVOKED_MAX;
 use stored::{FORMAT, decode, encode};
 
 const NO_NAME: &str = "is not a name; write 1 to 256 bytes, without control characters or spaces at an end";
@@ -40,6 +42,7 @@ impl FleetConfig {
     /// # Errors
     /// The first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        TenantConfig::validate_keys(&self.tenant)?;
         let mut names = HashSet::new();
         for (i, tenant) in self.tenant.iter().enumerate() {
             let (key, problem) = if !is_name(&tenant.name) {
@@ -67,6 +70,22 @@ impl FleetConfig {
                 format!("its name or an alias {NO_NAME}"),
             ));
         }
+        match self
+            .validate_pools()?
+            .correct_sections()
+            .into_iter()
+            .find(|warning| warning.costly)
+        {
+            Some(fault) => Err(ConfigError::new(
+                &fault.setting,
+                format!("{}; {}", fault.problem, fault.remedy),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks what no router can serve with. Returns the settings of a router with these pools and this queue.
+    pub(crate) fn validate_pools(&self) -> Result<Config, ConfigError> {
         let is_of_host = |pool: &PoolConfig| {
             let own = pool.of_host();
             !own.policy.is_empty() || !own.pass_through_url.is_empty()
@@ -77,19 +96,13 @@ impl FleetConfig {
             return Err(ConfigError::new(&format!("pool[{i}]"), problem.into()));
         }
 
-        let mut config = Config {
+        let config = Config {
             pool: self.pool.clone(),
             queue: self.queue.clone(),
             ..Config::default()
         };
         config.validate_pools()?;
-        match config.correct_sections().into_iter().find(|warning| warning.costly) {
-            Some(fault) => Err(ConfigError::new(
-                &fault.setting,
-                format!("{}; {}", fault.problem, fault.remedy),
-            )),
-            None => Ok(()),
-        }
+        Ok(config)
     }
 }
 
@@ -162,7 +175,7 @@ impl Settings {
     /// # Errors
     /// It is damaged, or from a later release.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        decode(bytes)
+        decode(bytes, FORMAT)
     }
 
     /// The document as it is stored.

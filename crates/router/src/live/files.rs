@@ -1,8 +1,9 @@
-//! The source `file`: the router's own file, its `tenants_file` and `aliases_file`, and the files that those name.
+//! The source `file`: the router's own file, its `tenants_file`, `fleet_file` and `aliases_file`, and the files that those name.
 //!
 //! The files are read together, but each key file is accepted or rejected separately.
 
 mod aliases_file;
+mod fleet_file;
 mod list;
 mod roster;
 mod saved;
@@ -16,17 +17,20 @@ use parking_lot::Mutex;
 
 use super::{AliasMap, Live, Update, aliases_in, replace_warnings};
 use crate::access::key_file;
-use crate::access::tenants::Clients;
-use crate::config::{Config, SAVED_FILE, TenantConfig};
+use crate::access::rule::Listed;
+use crate::access::tenants::secret_by_name;
+use crate::config::{Config, PoolConfig, QueueConfig, SAVED_FILE, TenantConfig};
+use fleet_file::Fleet;
 use roster::{Roster, Section};
 use saved::{Lists, Obstacles, OwnFile, Restart};
 
-/// The tenants that a configuration and its `tenants_file` list at the moment. A file that a router would reject lists none.
+/// The tenants that a configuration and its files list at the moment. A file that a router would reject lists none.
 #[must_use]
 pub fn listed_tenants(config: &Config) -> Vec<TenantConfig> {
     let content = std::fs::read(&config.tenants_file).unwrap_or_default();
     let in_file = list::List::parse(&content).unwrap_or_default().tenants;
-    config.tenant.iter().cloned().chain(in_file).collect()
+    let of_fleet = Fleet::read(&mut FileReader::default(), config, None).tenants;
+    [config.tenant.clone(), in_file, of_fleet].concat()
 }
 
 /// Keeps a router's settings equal to its files, until this is dropped.
@@ -41,6 +45,8 @@ struct Files {
 
 struct InForce {
     lists: Lists,
+    /// `None` before the first reading.
+    fleet: Option<Fleet>,
     aliases: AliasMap,
     roster: Arc<Roster>,
 }
@@ -49,10 +55,21 @@ struct InForce {
 #[derive(Clone, PartialEq)]
 struct Contents {
     lists: Lists,
+    fleet: Fleet,
     obstacles: Obstacles,
     sections: Vec<Section>,
     /// `None` without an `aliases_file`.
     aliases: Option<Result<AliasMap, String>>,
+}
+
+impl Contents {
+    fn pools(&self) -> Vec<PoolConfig> {
+        [&self.lists.pools[..], &self.fleet.pools].concat()
+    }
+
+    fn queue(&self) -> &QueueConfig {
+        self.fleet.queue.as_ref().unwrap_or(&self.lists.queue)
+    }
 }
 
 impl FileSource {
@@ -61,8 +78,8 @@ impl FileSource {
     ///
     /// # Errors
     /// The first file that can't be used, and what to do. A revoked tenant is no error.
-    pub(crate) fn open(live: &Arc<Live>, credentials: &Credentials) -> Result<Self, String> {
-        let Ok(files) = Reloaded::load(Files::new(live)?);
+    pub(crate) fn open(live: &Arc<Live>, config: &Config, credentials: &Credentials) -> Result<Self, String> {
+        let Ok(files) = Reloaded::load(Files::new(live, config)?);
         if let Some(problem) = files.current().problems.first() {
             return Err(problem.clone());
         }
@@ -79,17 +96,14 @@ impl FileSource {
 impl Files {
     /// # Errors
     /// The fault of `tenants_file`.
-    fn new(live: &Arc<Live>) -> Result<Self, String> {
-        let config = &live.host;
+    fn new(live: &Arc<Live>, config: &Config) -> Result<Self, String> {
         let mut reader = FileReader::default();
         let mut lists = Lists::at_start(&mut reader, config)?;
-        lists.read_templates(&[]);
+        saved::read_templates(&mut lists.pools, &[]);
         let in_force = InForce {
             aliases: aliases_in(&lists.pools),
-            roster: Arc::new(Roster {
-                is_required: lists.require_keys() || live.mark.keeps_closed(),
-                ..Roster::default()
-            }),
+            roster: Arc::default(),
+            fleet: None,
             lists,
         };
         Ok(Self {
@@ -109,15 +123,16 @@ impl Files {
         for warning in &mut warnings {
             warning.setting.insert_str(0, "tenants_file: ");
         }
+        let own = &[own.clone(), contents.fleet.tenants.clone()].concat();
         warnings.extend(TenantConfig::warnings(own));
         let with_queue = Config {
-            queue: contents.lists.queue.clone(),
+            queue: contents.queue().clone(),
             picker: self.live.host.picker.clone(),
             ..Config::default()
         };
         warnings.extend(with_queue.class_warnings(own));
         if let Some(aliases) = &contents.aliases {
-            warnings.extend(aliases_file::warning(&self.live.host, aliases, &contents.lists.pools));
+            warnings.extend(aliases_file::warning(&self.live.host, aliases, &contents.pools()));
         }
         for Section { config, keys, .. } in &contents.sections {
             warnings.extend(keys.iter().filter_map(|keys| keys.warning(&config.api_key_file)));
@@ -156,16 +171,23 @@ impl CredentialFiles for Files {
         let reader = &mut *self.reader.lock();
         let in_force = self.in_force.lock();
         let mut lists = in_force.lists.clone();
-        let obstacles = self.own_file.follow(reader, &mut lists, in_force.roster.is_required);
-        let sections = lists.tenants().map(|config| Section {
+        let host = &self.live.host;
+        let fleet = Fleet::read(reader, host, in_force.fleet.as_ref());
+        let needs_own_tenants = self.live.tenants.access().has_had_tenants && !fleet.lists_tenants;
+        let obstacles = self.own_file.follow(reader, &mut lists, needs_own_tenants);
+        let own = lists.tenants().map(|config| (config, false));
+        let all = own.chain(fleet.tenants.iter().map(|config| (config, true)));
+        let sections = all.map(|(config, is_of_fleet_file)| Section {
+            is_of_fleet_file,
             config: config.clone(),
-            keys: read_keys(reader, &config.api_key_file),
-            secret: config.secret_file.as_deref().map(|path| read_secret(reader, path)),
+            keys: (config.key_file()).map_or_else(|| Ok(SecretFile::default()), |path| read_keys(reader, path)),
+            secret: secret_of(reader, config, host),
         });
         let sections = sections.collect();
         reader.finish();
         Ok(Contents {
             lists,
+            fleet,
             obstacles,
             sections,
             aliases: aliases_file::read(&self.live.host),
@@ -175,34 +197,34 @@ impl CredentialFiles for Files {
     fn parse(&self, contents: &Contents) -> Result<Arc<Roster>, Self::Error> {
         let in_force = &mut *self.in_force.lock();
         let mut next = in_force.roster.next(&contents.sections);
-        next.is_required = in_force.roster.is_required || contents.lists.require_keys();
-        // `cairn up` may restart a router while the user edits the file.
-        let obstacles = contents.obstacles.clone();
-        next.tolerated.extend(obstacles.tenants_file_fault);
-        if next.is_required {
-            next.tolerated.extend(obstacles.own_fault);
-            next.tolerated.extend(self.live.mark.record().err());
-        }
         next.warnings = self.warnings(contents);
         replace_warnings(&in_force.roster.warnings, &next.warnings);
 
+        let pools = contents.pools();
         match &contents.aliases {
-            None => in_force.aliases = aliases_in(&contents.lists.pools),
+            None => in_force.aliases = aliases_in(&pools),
             Some(Ok(aliases)) => in_force.aliases.clone_from(aliases),
             Some(Err(_)) => {}
         }
-        self.live.put(Update {
-            clients: if next.is_required {
-                Clients::Tenants
-            } else {
-                Clients::Any
-            },
+        let lists_tenants = contents.lists.require_keys() || contents.fleet.lists_tenants;
+        let marked = self.live.put(Update {
+            listed: if lists_tenants { Listed::Now } else { Listed::Never },
             tenants: next.tenants.clone(),
-            pools: contents.lists.pools.clone(),
+            pools,
             aliases: in_force.aliases.clone(),
-            queue: contents.lists.queue.clone(),
+            queue: contents.queue().clone(),
         });
+
+        // `cairn up` may restart a router while the user edits the file.
+        let obstacles = contents.obstacles.clone();
+        next.tolerated.extend(obstacles.tenants_file_fault);
+        next.tolerated.extend(contents.fleet.fault.clone());
+        if self.live.tenants.are_required() {
+            next.tolerated.extend(obstacles.own_fault);
+        }
+        next.tolerated.extend(marked.err());
         in_force.lists = contents.lists.clone();
+        in_force.fleet = Some(contents.fleet.clone());
         in_force.roster = Arc::new(next);
         Ok(Arc::clone(&in_force.roster))
     }
@@ -221,7 +243,7 @@ impl CredentialFiles for Files {
 
     fn blank_files(&self, contents: &Contents) -> usize {
         let is_blank = |section: &&Section| section.keys.as_ref().is_ok_and(SecretFile::is_blank);
-        contents.sections.iter().filter(is_blank).count()
+        contents.sections.iter().filter(is_blank).count() + usize::from(contents.fleet.is_blank)
     }
 }
 
@@ -233,6 +255,25 @@ fn read_keys(reader: &mut FileReader, path: &Path) -> Result<SecretFile, String>
         content => content?,
     };
     Ok(SecretFile::parse(&content))
+}
+
+/// The content of a tenant's `secret_file`, or its part of `tenant_secret_file`. `None` if its first key gives the secret.
+fn secret_of(reader: &mut FileReader, tenant: &TenantConfig, host: &Config) -> Option<FileContent> {
+    if let Some(path) = &tenant.secret_file {
+        return Some(read_secret(reader, path).map_err(|problem| format!("{}: {problem}", path.display())));
+    }
+    tenant.keys.as_ref()?;
+
+    let path = &host.tenant_secret_file;
+    Some(if path.is_empty() {
+        Err(
+            "has `keys`, so it needs a secret for its salts; set its secret_file, or the router's tenant_secret_file"
+                .into(),
+        )
+    } else {
+        let of_all = read_secret(reader, path.as_ref()).map_err(|problem| format!("{path}: {problem}"));
+        of_all.map(|of_all| secret_by_name(&of_all, &tenant.name))
+    })
 }
 
 fn read_secret(reader: &mut FileReader, path: &Path) -> FileContent {

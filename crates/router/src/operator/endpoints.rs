@@ -80,6 +80,7 @@ pub(crate) async fn serve(
         (path, &Method::GET) if console::has(path) => json_or_error(console::serve(operator, path, query).await),
         ("/cairn/status", &Method::GET) => json_or_error(operator.page(|operator| status(operator).to_string()).await),
         ("/cairn/savings", &Method::GET) => json_or_error(savings(operator, query).map(|value| value.to_string())),
+        ("/cairn/keys", &Method::GET) => json_or_error(operator.page(|operator| keys(operator).to_string()).await),
         ("/cairn/routers", &Method::GET) => response::json(StatusCode::OK, routers(operator).to_string()),
         ("/cairn/revisions", &Method::GET) => response::json(StatusCode::OK, revisions(operator).to_string()),
         ("/cairn/decisions", &Method::GET) => json_or_error(decisions(operator, query).await),
@@ -100,8 +101,8 @@ pub(crate) async fn serve(
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
                  /cairn/history, /cairn/traffic, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings, \
-                 /cairn/routers, /cairn/revisions or /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/retire, \
-                 /cairn/trial or /cairn/drain"
+                 /cairn/keys, /cairn/routers, /cairn/revisions or /cairn/decisions, or POST /cairn/explain, /cairn/record, \
+                 /cairn/retire, /cairn/trial or /cairn/drain"
             ),
         )),
     }
@@ -171,6 +172,10 @@ fn routers(operator: &Operator) -> Value {
         "has_index": !operator.config.index.is_empty(),
         "routers": (operator.cluster.view().state() == cairn_routing::ViewState::Current).then_some(others),
     })
+}
+
+fn keys(operator: &Operator) -> Value {
+    json!({"router": operator.name, "keys": operator.preparer.tenants.key_uses()})
 }
 
 fn revisions(operator: &Operator) -> Value {

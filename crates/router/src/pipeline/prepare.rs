@@ -213,8 +213,6 @@ pub(crate) struct Preparer {
     pub on_demand: Arc<OnDemand>,
     pub tenants: Arc<Tenants>,
     pub engine_keys: EngineKeys,
-    /// [`Config::checks_engine_keys`], which would otherwise read every `[[engine]]` for each request.
-    pub checks_engine_keys: bool,
     pub target_headers: TargetHeaders,
     pub trials: Trials,
     pub tokenizers: Arc<Tokenizers>,
@@ -254,7 +252,7 @@ impl Preparer {
 
     /// Whether the other router decides by the clients' keys. The default follows the tenants in force.
     pub(crate) fn other_router_checks_keys(&self) -> bool {
-        self.config.other_router_checks_keys(self.tenants.are_required())
+        self.tenants.access().other_router_checks_keys
     }
 
     /// Whether Cairn serves a pool only to callers that another router has approved.

@@ -190,6 +190,9 @@ impl WaitingRoom {
                 let tenant = parsed.tenant.as_ref().map_or("", |tenant| &tenant.name);
                 let account = self.metrics.savings.account(pool, tenant);
                 exchange.journal.target(parsed.model.as_deref(), &account, None);
+                exchange
+                    .journal
+                    .key(|| self.preparer.tenants.key_name(&request.head.headers));
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
                 let longest = self.longest_wait(&request.head, parsed.streamed);

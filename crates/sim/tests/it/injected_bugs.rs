@@ -23,7 +23,8 @@ fn expected(bug: Bug) -> &'static [&'static str] {
         Bug::FailureIsProof => &["INV-16"],
         Bug::ClosedPortIgnored => &["INV-17"],
         Bug::RepetitionUnnoticed => &["INV-18"],
-        Bug::AnyVersionTaken | Bug::ClocksTrusted => &["INV-19"],
+        Bug::ClocksTrusted => &["INV-19"],
+        Bug::AnyVersionTaken | Bug::LaggingNodeTrusted => &["INV-19", "INV-20"],
     }
 }
 
@@ -129,6 +130,11 @@ fn unnoticed_repetition_of_poison_is_detected() {
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn return_to_an_older_version_is_detected() {
     assert_detected(Bug::AnyVersionTaken);
+}
+
+#[test]
+fn version_of_a_lagging_node_is_detected() {
+    assert_detected(Bug::LaggingNodeTrusted);
 }
 
 #[test]

@@ -13,9 +13,9 @@ use cairn_testkit::seeds;
 /// Number of seeds, unless `CAIRN_SIM_SEEDS` is set.
 const SEEDS: u64 = 10;
 /// Invariants that the runs must check.
-const INVARIANTS: [&str; 19] = [
+const INVARIANTS: [&str; 20] = [
     "INV-01", "INV-02", "INV-03", "INV-04", "INV-05", "INV-06", "INV-07", "INV-08", "INV-09", "INV-10", "INV-11",
-    "INV-12", "INV-13", "INV-14", "INV-15", "INV-16", "INV-17", "INV-18", "INV-19",
+    "INV-12", "INV-13", "INV-14", "INV-15", "INV-16", "INV-17", "INV-18", "INV-19", "INV-20",
 ];
 
 fn kept_path() -> PathBuf {

@@ -43,6 +43,7 @@ impl v1::feed_server::Feed for Service {
             Ok(v1::FeedFrame {
                 applied_index,
                 quorum_age_ms: node.lock().quorum_age_ms,
+                is_behind: false,
                 frame: Some(frame),
             })
         });

@@ -1,16 +1,22 @@
 //! The hashes of the tenants' keys, and the secrets for their salts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use cairn_net::security::{Secret, SecretFile};
 use serde::{Deserialize, Serialize};
 
+use super::revoked::{Revoked, fingerprint};
 use super::stored::{FORMAT, decode, encode};
 use crate::access::key_file;
 use crate::access::tenants::{KEYS_MAX, KeyHash, Tenant, derived_secret, hash};
 use crate::config::TenantConfig;
+
+/// The format of a document with revoked keys. It needs [`cairn_index::FeatureLevel::KEYS`].
+const WITH_REVOKED: u32 = 2;
+/// A line is searched for an earlier key up to this length.
+const JOINED_BYTES_MAX: usize = 256;
 
 /// The keys of the present version.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -20,6 +26,8 @@ pub struct Keys {
     /// Whether this version or an earlier one has had a tenant. Routers then serve only tenants.
     pub had_tenants: bool,
     tenants: BTreeMap<String, TenantKeys>,
+    #[serde(default, skip_serializing_if = "Revoked::is_empty")]
+    revoked: Revoked,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -42,6 +50,7 @@ impl Default for Keys {
             format: FORMAT,
             had_tenants: false,
             tenants: BTreeMap::new(),
+            revoked: Revoked::default(),
         }
     }
 }
@@ -59,19 +68,32 @@ impl Keys {
         let mut owners = HashMap::new();
         for config in tenants {
             let wrong = |path: &Path, problem: &str| format!("tenant {}: {}: {problem}", config.name, path.display());
-            let path = directory.join(&config.api_key_file);
-            let keys = keys_at(&path).map_err(|problem| wrong(&path, &problem))?;
-            let mut hashes = Vec::from_iter(keys.iter().map(|key| Hash(hash(key.value()))));
+            let mut keys = Vec::new();
+            if let Some(path) = config.key_file().map(|file| directory.join(file)) {
+                keys = keys_at(&path, before.hashes(&config.name)).map_err(|problem| wrong(&path, &problem))?;
+            }
+            let hashes = keys.iter().map(|key| hash(key.value())).chain(config.hashes());
+            let mut hashes = Vec::from_iter(hashes.map(Hash));
             hashes.sort();
             hashes.dedup();
+            if hashes.len() > KEYS_MAX {
+                return Err(format!(
+                    "tenant {}: has {} keys, but at most {KEYS_MAX} are allowed; remove those that no client sends",
+                    config.name,
+                    hashes.len()
+                ));
+            }
             if let Some(other) = hashes.iter().find_map(|key| owners.insert(key.0, &config.name)) {
-                return Err(wrong(
-                    &path,
-                    &format!("tenant {other} has the same key; give each tenant its own"),
+                let name = &config.name;
+                return Err(format!(
+                    "tenant {name}: tenant {other} has the same key; give each tenant its own"
                 ));
             }
 
-            let own = before.tenants.get(&config.name).filter(|own| !own.is_given);
+            // HMAC replaces a key of over 64 bytes by its hash, so such a hash gives away the secret of that key.
+            let is_exposed = |secret: &[u8]| config.hashes().any(|key| derived_secret(&key) == secret);
+            let own = before.tenants.get(&config.name);
+            let own = own.filter(|own| !own.is_given && !is_exposed(&own.secret));
             let secret = match (&config.secret_file, own, keys.first()) {
                 (Some(file), ..) => {
                     let path = directory.join(file);
@@ -79,7 +101,9 @@ impl Keys {
                     secret.map_err(|problem| wrong(&path, &problem))?
                 }
                 (None, Some(own), _) => own.secret.clone(),
-                (None, None, Some(first)) if !before.had_tenants => derived_secret(first.value()),
+                (None, None, Some(first)) if !before.had_tenants && config.keys.is_none() => {
+                    derived_secret(first.value())
+                }
                 (None, None, _) => random_secret(),
             };
             let is_given = config.secret_file.is_some();
@@ -93,6 +117,49 @@ impl Keys {
             );
         }
         Ok(next)
+    }
+
+    /// Remembers the keys of the version `before` that no tenant has any longer.
+    pub fn remember_revoked(&mut self, before: &Self) {
+        let valid = HashSet::<u64>::from_iter(self.fingerprints());
+        self.revoked
+            .add(before.fingerprints().filter(|key| !valid.contains(key)));
+    }
+
+    /// Drops what only [`cairn_index::FeatureLevel::KEYS`] stores. Returns whether there was any.
+    pub fn forget_revoked(&mut self) -> bool {
+        !std::mem::take(&mut self.revoked).is_empty()
+    }
+
+    /// The keys that tenants have although they were revoked.
+    #[must_use]
+    pub fn revived(&self) -> Vec<(&str, KeyHash)> {
+        let revoked = HashSet::<u64>::from_iter(self.revoked.iter());
+        self.all()
+            .filter(|(_, key)| revoked.contains(&fingerprint(key)))
+            .collect()
+    }
+
+    /// Lets the keys of a tenant count as never revoked.
+    pub fn readmit(&mut self, tenant: &str) {
+        let keys = self.hashes(tenant).iter().map(|key| fingerprint(&key.0)).collect();
+        self.revoked.remove(&keys);
+    }
+
+    /// Revokes the keys that routers report as revoked, and that a restore has brought back.
+    pub fn revoke(&mut self, fingerprints: &[u64]) {
+        self.revoked.add(fingerprints.iter().copied());
+        let revoked = HashSet::<&u64>::from_iter(fingerprints);
+        for own in self.tenants.values_mut() {
+            own.hashes.retain(|key| !revoked.contains(&fingerprint(&key.0)));
+        }
+    }
+
+    /// The fingerprints of the keys that were revoked last.
+    pub(crate) fn latest_revoked(&self, count: usize) -> Vec<u64> {
+        let mut latest = Vec::from_iter(self.revoked.iter().rev().take(count));
+        latest.reverse();
+        latest
     }
 
     /// The keys for a rollback from the `present` tenants to the `restored` ones. They are the present keys, so a tenant that was
@@ -129,11 +196,12 @@ impl Keys {
         self.hashes(name).len()
     }
 
-    /// How many keys of a tenant `other` lacks.
+    /// The keys of a tenant that `other` doesn't give to it.
     #[must_use]
-    pub fn count_beyond(&self, other: &Self, name: &str) -> usize {
+    pub fn beyond(&self, other: &Self, name: &str) -> Vec<KeyHash> {
         let theirs = other.hashes(name);
-        self.hashes(name).iter().filter(|key| !theirs.contains(key)).count()
+        let own = self.hashes(name).iter().filter(|key| !theirs.contains(key));
+        own.map(|key| key.0).collect()
     }
 
     /// Whether a tenant is in both, with different secrets.
@@ -148,13 +216,14 @@ impl Keys {
     /// # Errors
     /// It is damaged, or from a later release.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        decode(bytes)
+        decode(bytes, WITH_REVOKED).map(|keys| Self { format: FORMAT, ..keys })
     }
 
     /// The document as it is stored.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        encode(self)
+        let format = if self.revoked.is_empty() { FORMAT } else { WITH_REVOKED };
+        encode(&Self { format, ..self.clone() })
     }
 
     /// Removes each key that `later` doesn't give to the same tenant.
@@ -177,6 +246,15 @@ impl Keys {
         sections.iter().filter_map(with_keys).collect()
     }
 
+    fn all(&self) -> impl Iterator<Item = (&str, KeyHash)> {
+        let tenants = self.tenants.iter();
+        tenants.flat_map(|(name, own)| own.hashes.iter().map(|key| (name.as_str(), key.0)))
+    }
+
+    fn fingerprints(&self) -> impl Iterator<Item = u64> {
+        self.all().map(|(_, key)| fingerprint(&key))
+    }
+
     fn hashes(&self, name: &str) -> &[Hash] {
         self.tenants.get(name).map_or(&[], |own| &own.hashes)
     }
@@ -185,6 +263,7 @@ impl Keys {
     fn without_tenants(&self, next: &[TenantConfig]) -> Self {
         Self {
             had_tenants: self.had_tenants || !next.is_empty(),
+            revoked: self.revoked.clone(),
             ..Self::default()
         }
     }
@@ -195,17 +274,21 @@ fn random_secret() -> Vec<u8> {
 }
 
 /// An empty file revokes all keys. A missing file doesn't, because this may be the wrong workstation.
-fn keys_at(path: &Path) -> Result<Vec<Secret>, String> {
+fn keys_at(path: &Path, before: &[Hash]) -> Result<Vec<Secret>, String> {
     let remedy = "To revoke the tenant's keys, empty the file or delete the [[tenant]]";
     let file = SecretFile::parse(&key_file::read(path).map_err(|problem| format!("{problem}. {remedy}"))?);
     match (file.warning(path), file.secrets.len()) {
         (Some(fault), 0) => return Err(format!("{}; {}", fault.problem, fault.remedy)),
-        (_, count) if count > KEYS_MAX => {
-            return Err(format!(
-                "has {count} keys, but at most {KEYS_MAX} are allowed; remove those that no client sends"
-            ));
-        }
         (warning, _) => warning.into_iter().for_each(cairn_telemetry::ConfigWarning::report),
+    }
+
+    // `>>` joins two keys if the file has no last line end.
+    let is_known = |text: &[u8]| before.contains(&Hash(hash(text)));
+    let is_joined = |key: &[u8]| {
+        !before.is_empty() && !is_known(key) && (1..key.len().min(JOINED_BYTES_MAX)).any(|end| is_known(&key[..end]))
+    };
+    if file.secrets.iter().any(|key| is_joined(key.value())) {
+        return Err("a line begins with a present key and goes on; give each key a line of its own".into());
     }
     Ok(file.secrets)
 }

@@ -3,14 +3,14 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Version of the documents, and of the file in which a router keeps them.
+/// First version of the documents, and of the file in which a router keeps them.
 pub(crate) const FORMAT: u32 = 1;
 
 pub(crate) fn encode(document: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(document).expect("all keys of the documents are texts")
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], latest: u32) -> Result<T, String> {
     #[derive(Deserialize)]
     struct Head {
         format: u32,
@@ -18,9 +18,9 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     // The library's own text may quote a secret.
     let damaged = |error: serde_json::Error| format!("it is damaged at byte {}", error.column());
     match serde_json::from_slice::<Head>(bytes).map_err(damaged)?.format {
-        FORMAT => serde_json::from_slice(bytes).map_err(damaged),
+        found if (FORMAT..=latest).contains(&found) => serde_json::from_slice(bytes).map_err(damaged),
         found => Err(format!(
-            "it has the format {found}, and this release reads {FORMAT}; upgrade this program"
+            "it has the format {found}, and this release reads {latest}; upgrade this program"
         )),
     }
 }

@@ -3,7 +3,7 @@
 use cairn_testkit::damage;
 
 use super::*;
-use crate::access::tenants::derived_secret;
+use crate::access::tenants::{derived_secret, hash};
 
 fn key(number: u8) -> String {
     format!("4f9c2b7a1d3e5f60a8b1c7d2e9f305{number:02}")
@@ -100,10 +100,54 @@ fn refused_version_and_rollback_bring_no_key_back() {
 }
 
 #[test]
+fn revoked_key_is_remembered_but_not_one_that_moves() {
+    let (first, _) = next(&Keys::default(), &[("a", &[1, 2], false)]).unwrap();
+    let (mut second, _) = next(&first, &[("b", &[2], false)]).unwrap();
+    second.remember_revoked(&first);
+    let stored = second.encode();
+    assert!(first.encode().starts_with(br#"{"format":1,"#) && stored.starts_with(br#"{"format":2,"#));
+
+    let (mut stale, _) = next(
+        &Keys::decode(&stored).unwrap(),
+        &[("a", &[2], false), ("c", &[1], false)],
+    )
+    .unwrap();
+    assert_eq!(stale.revived(), [("c", hash(key(1).as_bytes()))]);
+    stale.readmit("c");
+    assert!(stale.revived().is_empty());
+
+    let mut backup = first;
+    backup.revoke(&second.latest_revoked(10));
+    assert_eq!(backup.count("a"), 1);
+}
+
+#[test]
+fn hash_keeps_the_secret_of_a_key_file_unless_it_gives_it_away() {
+    let dir = tempfile::tempdir().unwrap();
+    for (length, is_kept) in [(64, true), (65, false)] {
+        let key = "7".repeat(length);
+        std::fs::write(dir.path().join("k"), &key).unwrap();
+        let before = Keys::read(&[TenantConfig::new("a", "k".into())], dir.path(), &Keys::default()).unwrap();
+        let entry = crate::config::key_entry("ci", &key).unwrap();
+        let hashed: TenantConfig = toml::from_str(&format!("name = 'a'\n[keys]\n{entry}")).unwrap();
+        let after = Keys::read(&[hashed], Path::new("/nowhere"), &before).unwrap();
+        assert_eq!(after.secret_differs(&before, "a"), !is_kept);
+        assert!(after.beyond(&before, "a").is_empty() && after.count("a") == 1);
+    }
+}
+
+#[test]
 fn invalid_sections_are_named() {
     let tenant = "[[tenant]]\nname = 'a'\napi_key_file = 'k'\n";
     for (text, field) in [
         (format!("{tenant}{tenant}"), "tenant[1].name"),
+        ("[[tenant]]\nname = 'a'".into(), "tenant[0].api_key_file"),
+        (format!("{tenant}keys.ci = 'a-key-by-mistake'"), "tenant[0].keys.ci"),
+        (
+            format!("{tenant}keys.ci = 'sha256:{}'", hex::encode(hash(b""))),
+            "tenant[0].keys.ci",
+        ),
+        (format!("{tenant}keys.'a b' = ''"), "tenant[0].keys"),
         (tenant.replace("'a'", "'a '"), "tenant[0].name"),
         (tenant.replace("'a'", "\"a\\nb\""), "tenant[0].name"),
         (

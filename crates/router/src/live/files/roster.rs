@@ -4,13 +4,12 @@
 //! revoked key valid.
 
 use std::collections::{HashMap, HashSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use cairn_net::security::{FileContent, Secret, SecretFile};
 use cairn_telemetry::ConfigWarning;
 
-use crate::access::tenants::{KEYS_MAX, Tenant, derived_secret, hash};
+use crate::access::tenants::{KEYS_MAX, KeyHash, Tenant, derived_secret, hash};
 use crate::config::TenantConfig;
 
 /// A tenant's section, and the content of the files named there.
@@ -19,7 +18,10 @@ pub(super) struct Section {
     pub config: TenantConfig,
     /// Empty if the file was deleted.
     pub keys: Result<SecretFile, String>,
+    /// `None` if the first key gives the secret. An error names its file.
     pub secret: Option<FileContent>,
+    /// No mistake in such a section keeps a router from starting.
+    pub is_of_fleet_file: bool,
 }
 
 /// The tenants in force.
@@ -32,8 +34,6 @@ pub(crate) struct Roster {
     pub tolerated: Vec<String>,
     /// The warnings about the tenants' files.
     pub warnings: Vec<ConfigWarning>,
-    /// Whether clients need a key.
-    pub is_required: bool,
 }
 
 impl Section {
@@ -41,8 +41,13 @@ impl Section {
         self.keys.iter().flat_map(|file| &file.secrets).map(Secret::value)
     }
 
-    fn problem(&self, path: &Path, problem: &str) -> String {
-        format!("tenant {}: {}: {problem}", self.config.name, path.display())
+    fn hashes(&self) -> impl Iterator<Item = KeyHash> {
+        self.keys().map(hash).chain(self.config.hashes())
+    }
+
+    fn problem_of_keys(&self, problem: &str) -> String {
+        let place = self.config.key_file().unwrap_or("keys".as_ref());
+        format!("tenant {}: {}: {problem}", self.config.name, place.display())
     }
 }
 
@@ -55,13 +60,12 @@ impl Roster {
             sections.iter().partition(|section| names.insert(&section.config.name));
         for section in repeated {
             let problem = "another tenant has the same name; use another one";
-            next.problems
-                .push(section.problem(&section.config.api_key_file, problem));
+            next.problems_of(section).push(section.problem_of_keys(problem));
         }
-        let mut listings = HashMap::<&[u8], usize>::new();
+        let mut listings = HashMap::<KeyHash, usize>::new();
         for key in sections
             .iter()
-            .flat_map(|section| section.keys().collect::<HashSet<_>>())
+            .flat_map(|section| section.hashes().collect::<HashSet<_>>())
         {
             *listings.entry(key).or_default() += 1;
         }
@@ -74,22 +78,30 @@ impl Roster {
         next
     }
 
+    fn problems_of(&mut self, section: &Section) -> &mut Vec<String> {
+        if section.is_of_fleet_file {
+            &mut self.tolerated
+        } else {
+            &mut self.problems
+        }
+    }
+
     /// The tenant of a section; `None` without a valid key. Records the problems of the tenant's files.
     fn admit(
         &mut self,
         section: &Section,
         before: Option<&Tenant>,
-        is_shared: impl Fn(&[u8]) -> bool,
+        is_shared: impl Fn(&KeyHash) -> bool,
     ) -> Option<Tenant> {
         let config = &section.config;
-        let mut keys: Vec<&[u8]> = section.keys().collect();
+        let mut keys: Vec<KeyHash> = section.hashes().collect();
         let listed = keys.len();
         if listed == 0 && section.keys.is_ok() {
             let problem = "is missing or has no key, so the tenant gets status 401; write a key into it, or delete the [[tenant]]";
-            self.tolerated.push(section.problem(&config.api_key_file, problem));
+            self.tolerated.push(section.problem_of_keys(problem));
             return None;
         }
-        let had = |key: &[u8]| before.is_some_and(|before| before.keys.contains(&hash(key)));
+        let had = |key: &KeyHash| before.is_some_and(|before| before.keys.contains(key));
         keys.retain(|key| had(key) || (listed <= KEYS_MAX && !is_shared(key)));
         let problem = match &section.keys {
             Err(problem) => Some(problem.clone()),
@@ -98,20 +110,20 @@ impl Roster {
             )),
             Ok(_) => (keys.len() < listed).then(|| "another tenant has the same key; give each tenant its own".into()),
         };
-        self.problems
-            .extend(problem.map(|problem| section.problem(&config.api_key_file, &problem)));
-        let secret = match config.secret_file.as_ref().zip(section.secret.as_ref()) {
-            None => derived_secret(keys.first()?),
-            Some((_, Ok(secret))) => secret.clone(),
-            Some((path, Err(problem))) => {
-                self.problems.push(section.problem(path, problem));
+        let problems = self.problems_of(section);
+        problems.extend(problem.map(|problem| section.problem_of_keys(&problem)));
+        let secret = match &section.secret {
+            None => derived_secret(section.keys().find(|key| keys.contains(&hash(key)))?),
+            Some(Ok(secret)) => secret.clone(),
+            Some(Err(problem)) => {
+                problems.push(format!("tenant {}: {problem}", config.name));
                 // A secret grants no access, so keeping the previous secret does no harm.
                 before?.secret.clone()
             }
         };
         (!keys.is_empty()).then(|| Tenant {
             config: Arc::new(config.clone()),
-            keys: keys.into_iter().map(hash).collect(),
+            keys,
             secret,
         })
     }
@@ -140,6 +152,7 @@ mod tests {
                 Err("is empty".into())
             },
             secret,
+            is_of_fleet_file: false,
         }
     }
 

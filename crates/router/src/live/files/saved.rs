@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use cairn_net::security::{FileContent, FileReader};
 
-use super::list::{self, List};
+use super::list::{self, List, Names};
 use crate::access::key_file;
 use crate::config::{Config, PASS_THROUGH, PoolConfig, QueueConfig, TenantConfig, read_template};
 use crate::model_files::check_files;
@@ -73,11 +73,11 @@ impl<T> Saved<T> {
         }
     }
 
-    /// The key files that the file names. `None` for an invalid file that may be half written.
-    fn key_files(&self, tenants: impl FnOnce(&T) -> &[TenantConfig]) -> Option<HashSet<PathBuf>> {
+    /// The keys that the file names. `None` for an invalid file that may be half written.
+    fn names(&self, tenants: impl FnOnce(&T) -> &[TenantConfig]) -> Option<Names> {
         match &self.parsed {
-            Ok(valid) => Some(tenants(valid).iter().map(|one| one.api_key_file.clone()).collect()),
-            Err(_) => list::key_files_in(&self.content),
+            Ok(valid) => Some(Names::of(tenants(valid))),
+            Err(_) => Names::in_invalid(&self.content),
         }
     }
 }
@@ -116,22 +116,6 @@ impl Lists {
             pools: config.pool.clone(),
             queue: config.queue.clone(),
         })
-    }
-
-    /// Reads the pools' chat templates. One that has become unreadable keeps its text from `before`.
-    pub(super) fn read_templates(&mut self, before: &[PoolConfig]) {
-        for pool in self.pools.iter_mut().filter(|pool| !pool.chat_template.is_empty()) {
-            let path = Path::new(&pool.chat_template);
-            let text = path.is_file().then(|| read_template(path).ok()).flatten();
-            let known = || {
-                before
-                    .iter()
-                    .find(|old| old.chat_template == pool.chat_template)?
-                    .template_text
-                    .clone()
-            };
-            pool.template_text = text.map(Into::into).or_else(known);
-        }
     }
 
     pub(super) fn tenants(&self) -> impl Iterator<Item = &TenantConfig> {
@@ -184,10 +168,11 @@ impl OwnFile {
             .as_ref()
             .is_ok_and(|config| config.follow != self.at_start.follow)
         {
-            let listed = Saved::tenants_file(reader, &lists.tenants_file).key_files(|list| &list.tenants);
-            let is_listed =
-                |tenant: &TenantConfig| listed.as_ref().is_none_or(|files| files.contains(&tenant.api_key_file));
-            lists.of_tenants_file.tenants.retain(is_listed);
+            let listed = Saved::tenants_file(reader, &lists.tenants_file).names(|list| &list.tenants);
+            if let Some(listed) = listed {
+                let tenants = &mut lists.of_tenants_file.tenants;
+                tenants.retain_mut(|tenant| listed.keep_keys_of(tenant, |_| false));
+            }
             obstacles.restart = Some(Restart::Setting("follow"));
             obstacles.sections_differ = true;
             return obstacles;
@@ -216,7 +201,7 @@ impl OwnFile {
             pools: pools.clone(),
             queue: queue.clone(),
         };
-        saved.read_templates(&lists.pools);
+        read_templates(&mut saved.pools, &lists.pools);
         let needs_restart = changed_setting(&self.at_start, config)
             .or((self.is_training && config.has_tenants()).then_some("training.enabled"))
             .map(Restart::Setting);
@@ -258,6 +243,7 @@ impl OwnFile {
                 }
             }
             config.validate_pools().map_err(|error| error.to_string())?;
+            TenantConfig::validate_keys(&config.tenant).map_err(|error| error.to_string())?;
             Ok(config)
         })
     }
@@ -266,27 +252,48 @@ impl OwnFile {
 /// Removes the tenants whose keys neither file names any longer, so that a mistake doesn't keep a revoked key valid.
 /// `path` is that of `file`.
 fn revoke(reader: &mut FileReader, lists: &mut Lists, own: &Saved<Config>, file: &Saved<List>, path: &str) {
-    let mut in_own = own.key_files(|config| &config.tenant);
-    let mut in_file = file.key_files(|list| &list.tenants);
-    let mut named = HashSet::<PathBuf>::from_iter(in_own.iter().chain(&in_file).flatten().cloned());
+    let mut in_own = own.names(|config| &config.tenant);
+    let mut in_file = file.names(|list| &list.tenants);
+    let mut named = Names(
+        in_own
+            .iter()
+            .chain(&in_file)
+            .flat_map(|names| names.0.clone())
+            .collect(),
+    );
     // Tenants may be on their way to a new file, which isn't there yet.
     if in_file.is_none() && path != lists.tenants_file {
         in_own = None;
-        in_file = Saved::tenants_file(reader, &lists.tenants_file).key_files(|list| &list.tenants);
-        named.extend(in_file.iter().flatten().cloned());
+        in_file = Saved::tenants_file(reader, &lists.tenants_file).names(|list| &list.tenants);
+        named.0.extend(in_file.clone().unwrap_or_default().0);
     }
     // The same keys may be in a file with another name.
-    let mut read = |path: &PathBuf| path.is_file().then(|| reader.read(path, key_file::read).ok())?;
-    let keys = HashSet::<Vec<u8>>::from_iter(named.iter().filter_map(&mut read));
-    let mut is_named = |tenant: &TenantConfig| {
-        named.contains(&tenant.api_key_file)
-            || read(&tenant.api_key_file).is_some_and(|content| keys.contains(&content))
+    let mut read = |path: &Path| path.is_file().then(|| reader.read(path, key_file::read).ok())?;
+    let keys = HashSet::<Vec<u8>>::from_iter(named.0.iter().filter_map(|path| read(path)));
+    let mut is_named = |tenant: &mut TenantConfig| {
+        named.keep_keys_of(tenant, |path| read(path).is_some_and(|content| keys.contains(&content)))
     };
     if in_own.is_some() {
-        lists.own.retain(&mut is_named);
+        lists.own.retain_mut(&mut is_named);
     }
     if in_file.is_some() {
-        lists.of_tenants_file.tenants.retain(is_named);
+        lists.of_tenants_file.tenants.retain_mut(is_named);
+    }
+}
+
+/// Reads the chat templates of `pools`. One that has become unreadable keeps its text from `before`.
+pub(super) fn read_templates(pools: &mut [PoolConfig], before: &[PoolConfig]) {
+    for pool in pools.iter_mut().filter(|pool| !pool.chat_template.is_empty()) {
+        let path = Path::new(&pool.chat_template);
+        let text = path.is_file().then(|| read_template(path).ok()).flatten();
+        let known = || {
+            before
+                .iter()
+                .find(|old| old.chat_template == pool.chat_template)?
+                .template_text
+                .clone()
+        };
+        pool.template_text = text.map(Into::into).or_else(known);
     }
 }
 
@@ -339,6 +346,8 @@ fn changed_setting(old: &Config, new: &Config) -> Option<&'static str> {
         ),
         ("training.enabled", old.training.enabled != new.training.enabled),
         ("aliases_file", old.aliases_file != new.aliases_file),
+        ("fleet_file", old.fleet_file != new.fleet_file),
+        ("tenant_secret_file", old.tenant_secret_file != new.tenant_secret_file),
         ("source_file", old.source_file != new.source_file),
     ];
     changes.into_iter().find(|(_, differs)| *differs).map(|(name, _)| name)

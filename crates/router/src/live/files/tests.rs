@@ -13,8 +13,8 @@ pub(super) struct Router {
 
 impl Router {
     pub(super) fn start(config: Config, credentials: &Credentials) -> Result<Self, String> {
-        let live = Arc::new(Live::new(Arc::new(config)));
-        let source = FileSource::open(&live, credentials)?;
+        let live = Arc::new(Live::new(config.clone()));
+        let source = FileSource::open(&live, &config, credentials)?;
         Ok(Self { live, source })
     }
 }

@@ -7,7 +7,7 @@ use cairn_routing::ViewState;
 use serde_json::{Value, json};
 
 use super::list::{ERROR, Findings};
-use crate::access::tenants::Clients;
+use crate::access::rule::Clients;
 use crate::config::Follow;
 use crate::operator::Operator;
 
@@ -24,7 +24,22 @@ pub(super) fn state(operator: &Operator) -> RouterState {
         problem: progress.problem.unwrap_or_default(),
         is_stopping: operator.admission.is_draining(),
         is_training: operator.config.training.enabled,
+        revoked_keys: revoked_keys(operator),
     }
+}
+
+/// The latest revoked keys, unless the index is known to have them.
+fn revoked_keys(operator: &Operator) -> Vec<u64> {
+    let view = operator.cluster.view();
+    let present = view
+        .index()
+        .registry()
+        .configurations
+        .present()
+        .map(|(version, _)| version.stamp);
+    let (own, keys) = &*operator.cluster.live.revoked.lock();
+    let is_known = view.state() == ViewState::Current && !own.supersedes(present.unwrap_or_default());
+    if is_known { Vec::new() } else { keys.clone() }
 }
 
 /// The same for operators' pages, with the digests.
@@ -54,6 +69,7 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
         .configurations
         .present()
         .map(|(version, _)| version.stamp);
+    let is_restored = view.index().registry().history.is_restored();
     let is_current = view.state() == ViewState::Current;
     let mut add = |problem: String, change| findings.add(ERROR, Check::ClusterConfiguration, problem, change);
 
@@ -83,6 +99,11 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
     } else if is_current && present.is_none() && live.tenants.clients() == Clients::Unknown && own == 0 {
         let problem = "the router follows the cluster, which has no configuration yet, so it answers with status 503";
         add(problem.into(), "run `cairn apply FILE`");
+    } else if is_current && is_restored {
+        add(
+            "the index has a backup's version, as after a restore, so routers that start answer with status 503".into(),
+            "run `cairn apply FILE` with the latest file",
+        );
     } else if is_current && progress.stamp.supersedes(present.unwrap_or_default()) {
         add(
             format!(

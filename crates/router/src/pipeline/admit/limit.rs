@@ -3,7 +3,7 @@
 use rustix::process::{Resource, getrlimit};
 
 use super::stream_memory;
-use crate::config::Config;
+use crate::config::{Config, QueueConfig};
 use crate::pipeline::queue::settings;
 
 /// A limited resource of a router.
@@ -57,8 +57,8 @@ impl Limit {
 }
 
 /// The limits that have a fixed size. `open_files` is the process's limit.
-pub(super) fn sizes(config: &Config, open_files: u64) -> Vec<(Limit, u64)> {
-    let queue = settings::limits(config, &config.queue);
+pub(super) fn sizes(config: &Config, queue: &QueueConfig, open_files: u64) -> Vec<(Limit, u64)> {
+    let queue = settings::limits(config, queue);
     let memory = config.body_memory_bytes as u64;
     // A request takes one file for its client and one for its engine.
     let requests = open_files / 2;

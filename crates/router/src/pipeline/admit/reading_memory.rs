@@ -83,7 +83,7 @@ mod tests {
     async fn large_and_ordinary_requests_wait_only_for_their_kind() {
         let (memory, shares, party) = (
             ReadingMemory::new(64 << 20),
-            Shares::new(&Config::default()),
+            Shares::new(&Config::default(), &Config::default().queue),
             Party::default(),
         );
         let take = |bytes| memory.take(&shares, &party, bytes);
@@ -106,7 +106,7 @@ mod tests {
     async fn tenant_leaves_room_for_others() {
         let (memory, shares, [a, b]) = (
             ReadingMemory::new(64 << 20),
-            Shares::new(&Config::default()),
+            Shares::new(&Config::default(), &Config::default().queue),
             [1, 2].map(tenant),
         );
         let mut flood = Vec::from_iter((0..20).map(|_| Box::pin(memory.take(&shares, &a, ORDINARY))));

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::limit::{self, Limit};
 use super::party::{Group, Party};
 use super::rejections::Rejections;
-use crate::config::Config;
+use crate::config::{Config, QueueConfig};
 use crate::error::ApiError;
 
 /// Longest wait for a share of a [`Resource`]. The client gets no keep-alive meanwhile.
@@ -61,8 +61,8 @@ fn share_of(room: u64) -> u64 {
 }
 
 impl Shares {
-    pub(crate) fn new(config: &Config) -> Arc<Self> {
-        Self::with_sizes(limit::sizes(config, limit::open_files()))
+    pub(crate) fn new(config: &Config, queue: &QueueConfig) -> Arc<Self> {
+        Self::with_sizes(limit::sizes(config, queue, limit::open_files()))
     }
 
     fn with_sizes(sizes: Vec<(Limit, u64)>) -> Arc<Self> {
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn few_open_files_lower_the_share_of_connections() {
-        let shares = Shares::with_sizes(limit::sizes(&Config::default(), 1_024));
+        let shares = Shares::with_sizes(limit::sizes(&Config::default(), &QueueConfig::default(), 1_024));
         for limit in [Limit::Connections, Limit::Files] {
             assert_eq!(flood(&shares, limit, &party(-1, 0, 0)).len(), 384);
         }

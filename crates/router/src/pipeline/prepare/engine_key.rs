@@ -31,7 +31,7 @@ impl Preparer {
     }
 
     fn needs_engine_key(&self) -> bool {
-        self.checks_engine_keys && !self.tenants.are_required()
+        self.tenants.access().needs_engine_key
     }
 }
 

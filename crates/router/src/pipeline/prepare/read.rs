@@ -21,6 +21,7 @@ use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
+use crate::headers::sent_keys;
 use crate::metrics::Reason;
 use crate::pipeline::admit::party::Party;
 use crate::pipeline::choose::policies;
@@ -41,6 +42,8 @@ struct Reading<'a> {
     parsed: &'a Parsed,
     party: &'a Party,
     salt_need: SaltNeed,
+    /// The client's keys, if only the engines can tell whose they are.
+    unchecked_keys: [&'a [u8]; 2],
     policy: Option<&'static str>,
     /// Whether to keep the token ids.
     token_ids: bool,
@@ -58,6 +61,7 @@ impl Preparer {
         let (mut parsed, mut fields) = self.parse(head, body)?;
         if let Some(journal) = &mut journal {
             journal.endpoint(parsed.endpoint);
+            journal.key(|| self.tenants.key_name(&head.headers));
         }
         parsed.check_permission(fleet, body)?;
         parsed.resolve_alias(fleet);
@@ -82,6 +86,10 @@ impl Preparer {
             body,
             parsed: &parsed,
             party: &head.party,
+            unchecked_keys: match self.tenants.access().engines_check_keys {
+                true => sent_keys(&head.headers),
+                false => Default::default(),
+            },
             salt_need: self.salt_need(fleet, &target, head, body, &parsed)?,
             policy: parsed.policy(selected, head),
             token_ids: options.token_ids,
@@ -186,7 +194,7 @@ impl Preparer {
             tenant,
             memory,
             job: Job {
-                scope: scope_of(tenant, &parsed.salt),
+                scope: scope_of(tenant, &parsed.salt).then_value(&reading.unchecked_keys),
                 tokens_max: if truncates { None } else { max },
                 can_wait: has_backlog,
             },

@@ -29,6 +29,8 @@ pub(super) struct Description {
     engine_request_id: Option<HeaderValue>,
     pub engine_type: Option<&'static str>,
     pub model: Option<String>,
+    /// The name of the tenant's key.
+    pub key: Option<String>,
     /// The name of the last attempt's worker.
     pub worker: Option<String>,
 }
@@ -144,6 +146,7 @@ impl Description {
             engine_request_id: arrival.headers.get(REQUEST_ID).cloned(),
             engine_type: None,
             model: None,
+            key: None,
             worker: None,
         }))
     }
@@ -270,6 +273,7 @@ impl Description {
             engine_request_id = self.other_id_at_engines(progress),
             trace_id = self.trace.map(TraceContext::trace_id_hex),
             tenant = progress.tenant(),
+            key = self.key.as_deref(),
             model = self.model.as_deref(),
             pool = progress.pool(),
             worker = self.worker.as_deref(),

@@ -94,6 +94,13 @@ impl Journal {
         self.note(|progress| progress.endpoint = Some(endpoint));
     }
 
+    /// The tenant is known. `name` gives the name of its key, and is called only if that is written.
+    pub(crate) fn key(&mut self, name: impl FnOnce() -> Option<String>) {
+        if let Some(description) = self.entries.as_mut().and_then(|entries| entries.description.as_mut()) {
+            description.key = name();
+        }
+    }
+
     /// The request's model is known. Only names that engines serve are written, since others are content.
     pub(crate) fn target(&mut self, model: Option<&str>, account: &Arc<Account>, engine_type: Option<&'static str>) {
         let Some(entries) = &mut self.entries else { return };

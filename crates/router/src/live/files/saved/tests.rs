@@ -182,7 +182,7 @@ fn reload_equals_a_restart_or_keeps_the_tenants_and_says_why() {
                 assert!(now.contains_key(team) == stays || is_lost, "{team}: {case}");
             }
             // The process reports an invalid file of a router without tenants.
-            let needs_no_reason = restarted.map_or(!roster.is_required, |restarted| restarted == now);
+            let needs_no_reason = restarted.map_or(!running.are_required(), |restarted| restarted == now);
             assert!(
                 needs_no_reason || !roster.tolerated.is_empty() || !roster.warnings.is_empty(),
                 "{case}"
