@@ -200,11 +200,16 @@ def compose(packages):
     run("ip", "link", "set", "lo", "up")
     file = ROOT / "deploy/compose/compose.yaml"
     services = yaml.safe_load(file.read_text())["services"]
+    # The service `token` has BusyBox's image. This machine's shell stands in for it.
+    token = packages.work / "volumes/token"
+    token.mkdir(parents=True)
+    *shell, script = services["token"]["command"]
+    run(*shell, script.replace("/run/cairn", str(token)).replace("/etc/cairn", str(ROOT / "deploy/config")), group=65532)
     with contextlib.ExitStack() as stack:
         for service in ["demo-engine", "index", "agent", "router"]:
             settings = services[service]
             assert settings["network_mode"] == "host" and settings["image"].endswith(f"{name}}}"), settings
-            volumes = []
+            options = [f"--env={variable}={value}" for variable, value in settings.get("environment", {}).items()]
             for volume in settings["volumes"]:
                 source, target, *mode = volume.replace("${HF_HOME:-models}", "models").split(":")
                 if source.startswith("."):
@@ -213,9 +218,9 @@ def compose(packages):
                     source = packages.work / "volumes" / source
                     source.mkdir(parents=True, exist_ok=True)
                     os.chown(source, 65532, 65532)
-                volumes += ["--volume", ":".join([str(source), target, *mode])]
+                options += ["--volume", ":".join([str(source), target, *mode])]
             container = run("buildah", "from", name)
-            stack.enter_context(running("buildah", "run", *volumes, container, "/usr/bin/cairn", *settings["command"]))
+            stack.enter_context(running("buildah", "run", *options, container, "/usr/bin/cairn", *settings["command"]))
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
