@@ -26,7 +26,9 @@ PORT, BRIDGE, SUBNET, SERVICES, PREFIX = "6543", "10.87.0.1/16", "10.87.0.0/16",
 class Cluster:
     """`with Cluster() as cluster` starts it if necessary, and stops what it has started."""
 
-    def __init__(self):
+    def __init__(self, programs=None):
+        """`programs` are further images of a started cluster: for each name, a build of Cairn."""
+        self.programs = programs or {}
         given = {name: os.environ.get(name) for name in ("KUBE_BIN", "KUBE_UP", "PODRUN", "KUBECONFIG", "CAIRN_IMAGE")}
         self.starts = all(given[name] for name in ("KUBE_BIN", "KUBE_UP", "PODRUN"))
         if not self.starts and not (given["KUBECONFIG"] and given["CAIRN_IMAGE"]):
@@ -63,9 +65,10 @@ class Cluster:
         self.run("nft", f"table ip {PREFIX}_tracking {{ chain tracking {{ type filter hook output priority 0; ct state established accept; }}; }}")
         subprocess.run([self.up, f"{self.dir}/kube", PORT, BRIDGE, SERVICES], env=self.env, check=True, timeout=HANG_SECONDS)
         log = open(f"{self.dir}/podrun.log", "wb")
+        images = [f"--image={name}=host:{program}:/usr/bin/cairn" for name, program in ({self.image: cairn_binary()} | self.programs).items()]
         self.nodes = subprocess.Popen(
             [sys.executable, self.podrun, "--kubeconfig", self.env["KUBECONFIG"], "--nodes", "3", "--subnet", SUBNET, "--services", SERVICES,
-             "--dir", self.env["PODRUN_DIR"], "--prefix", PREFIX, "--image", f"{self.image}=host:{cairn_binary()}:/usr/bin/cairn"],
+             "--dir", self.env["PODRUN_DIR"], "--prefix", PREFIX, *images],
             env=self.env, stdout=log, stderr=log)
         wait_until(f"three nodes; see {log.name}", lambda: len(self.items("nodes")) == 3, pause=0.5)
 

@@ -131,10 +131,29 @@ class Release:
     def start_engines(self, count: int) -> None:
         self.cluster.apply(self.manifest(ENGINES).replace("replicas: 4", f"replicas: {count}"))
 
-    def connect(self) -> Client:
+    def credentials(self) -> dict[str, str]:
         secret = json.loads(self.cluster.kubectl("get", "secret", "cairn-credentials", "-o", "json"))["data"]
-        ca = base64.b64decode(secret["ca.crt"]).decode()
-        return Client(self.cluster.address("cairn-router"), "cairn-router.default.svc", ca, self.key)
+        return {key: base64.b64decode(value).decode() for key, value in secret.items()}
+
+    def connect(self) -> Client:
+        return Client(self.cluster.address("cairn-router"), "cairn-router.default.svc", self.credentials()["ca.crt"], self.key)
+
+    def pods(self, role: str = "") -> list[Any]:
+        """The Pods of the release that aren't ending."""
+        selector = f"app.kubernetes.io/component={role}" if role else "app.kubernetes.io/instance=cairn"
+        return [pod for pod in self.cluster.items("pods", selector) if "deletionTimestamp" not in pod["metadata"]]
+
+    def answers(self, role: str, port: int, path: str, token: str) -> set[int]:
+        """The statuses with which the Pods of a role answer a token. Needs a cluster that the test has started."""
+        ca = self.credentials()["ca.crt"]
+        clients = [Client((pod["status"]["podIP"], port), "cairn-router.default.svc", ca, token) for pod in self.pods(role)]
+        return {client.get(path, {"authorization": f"Bearer {token}"}).status for client in clients}
+
+    def administers_index(self, token: str) -> bool:
+        """Whether an index node takes a token for that of an operator. Needs a cluster that the test has started."""
+        # The certificate is for the Pods' names, so the command runs in a Pod.
+        script = f'cd /var/lib/cairn; echo "$0" > tried; {CAIRN} members --cluster-token-file tried >&2 && echo yes'
+        return bool(self.cluster.execute("cairn-index-0", "/bin/sh", "-c", script, token, check=False))
 
     def await_response(self, what: str) -> None:
         """Waits until a request to the Service succeeds."""

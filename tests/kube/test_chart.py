@@ -98,12 +98,26 @@ BAD = [
     ("networkPolicy.gateways[0].podSelector.app=gateway", "matchLabels"),
     ("picker.enabled=true", "networkPolicy.gateways"),
     ("picker.pool.create=true", "matchLabels"),
+    ("router.fleets=x", "fleets"),
+    ("router.fleet.queue=x", "fleet"),
+    ('router.fleet=[queue],router.config=follow = "cluster"', "no effect"),
+    ('router.fleet=[queue],router.config=fleet_file = "/mine"', "no effect"),
+    ("credentials.tokens=seperate", "tokens"),
+    ("credentials.sharedToken=none", "sharedToken"),
+    ("router.pod.nodeSelecter.gpu=no", "nodeSelecter"),
+    ("index.resources.request.cpu=1", "request"),
+    ("agent.resources.limits.memroy=1Gi", "memroy"),
+    ("tier.volumes[0].name=a,tier.volumes[0].secrets.secretName=a", "secrets"),
+    ("router.volumeMounts[0].name=a,router.volumeMounts[0].mountPath=/a,router.volumeMounts[0].readonly=true", "readonly"),
+    ("env[0].name=A,env[0].valueFrom.secretRef.name=a", "secretRef"),
+    ("networkPolicy.clients[0].podSelector.matchLabel.app=chat", "matchLabel"),
+    ("networkPolicy.clients[0].ipBlock.cird=10.0.0.0/8", "cird"),
 ]
 
 
-def template(*values, show=(), release="cairn", chart=CHART, access="router.open=true"):
+def template(*values, show=(), release="cairn", chart=CHART, access="router.open=true", options=()):
     values = (access, *values) if access else values
-    command = [tool("helm"), "template", release, str(chart), "--namespace", "serving", "--kube-version", "1.34"]
+    command = [tool("helm"), "template", release, str(chart), "--namespace", "serving", "--kube-version", "1.34", *options]
     command += [word for value in values for word in ("--set", value)] + [word for file in show for word in ("--show-only", file)]
     return subprocess.run(command, capture_output=True, text=True)
 
@@ -142,6 +156,9 @@ def test_bad_values_are_rejected(value, word):
         ("engines.apiKeySecret=mine", True),
         ('router.config=[[tenant]]\nname = "a"', True),
         ('router.config=tenants_file = "/a"', True),
+        ('router.fleet=[[tenant]]\nname = "a"', True),
+        ('router.fleet=# [[tenant]]\n[[pool]]\nname = "m"', False),
+        ("router.fleet=open = true", False),
         ('router.config=security.tls_client_ca_file = "/a"', True),
     ],
 )
@@ -183,7 +200,34 @@ def test_configuration_files():
     user = 'policy = "prefix"\nsecurity.tls_client_ca_file = "/ca"\n[[pool]]\nname = "m"'
     router = files(template(f"router.config={user}").stdout)["router.toml"]
     assert (router["policy"], router["pool"]) == ("prefix", [{"name": "m"}])
-    assert {"tls_client_ca_file", "cluster_token_file"} <= router["security"].keys()
+    assert {"tls_client_ca_file", "router_token_file"} <= router["security"].keys()
+
+
+def test_fleet_changes_only_its_config_map(tmp_path):
+    def rendered(fleet):
+        (tmp_path / "fleet.toml").write_bytes(fleet.encode())
+        text = template("credentials.existingSecret=mine", options=["--set-file", f"router.fleet={tmp_path}/fleet.toml"]).stdout
+        objects = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text) if each}
+        assert objects.pop(("ConfigMap", "cairn-fleet"))["data"] == {"fleet.toml": fleet}
+        return objects
+
+    empty = rendered("")
+    for fleet in ('[[tenant]]\nname = "a"\n', '  [queue]\r\n\t# <é> {{ .Values }} \\ "\n---\n\n', "[[tenant"):
+        assert rendered(fleet) == empty
+    pod = empty["Deployment", "cairn-router"]["spec"]["template"]
+    assert {"name": "cairn-fleet", "configMap": {"name": "cairn-fleet"}} in pod["spec"]["volumes"]
+    assert {"name": "cairn-fleet", "mountPath": "/etc/cairn-fleet"} in pod["spec"]["containers"][0]["volumeMounts"]
+    assert tomllib.loads(pod["metadata"]["annotations"]["cairn/config"])["fleet_file"] == "/etc/cairn-fleet/fleet.toml"
+
+
+def test_files_that_the_user_names_replace_the_charts():
+    """TOML allows each setting only once."""
+    own = 'operator_token_file = "/o"\nsecurity.metrics_token_file = "/m"\ntenant_secret_file = "/s"'
+    configs = files(template(f"router.config={own}", 'index.config=security.agent_token_file = "/a"').stdout)
+    router = configs["router.toml"]
+    assert (router["security"]["metrics_token_file"], router["tenant_secret_file"]) == ("/m", "/s")
+    assert "operator_token_file" not in router["security"] and configs["index.toml"]["security"]["agent_token_file"] == "/a"
+    assert "fleet_file" not in files(template('router.config=follow = "cluster"').stdout)["router.toml"]
 
 
 def test_pod_fields_and_long_names():

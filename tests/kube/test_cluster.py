@@ -2,6 +2,7 @@
 
 tests/kube/kubernetes.py says which cluster. Takes about four minutes."""
 
+import hashlib
 import json
 import re
 import socket
@@ -99,10 +100,27 @@ class TestChart(Release):
 
     def test_console(self):
         """The console takes the token that the documentation names."""
-        token = self.documented("kubernetes.md", "{.data.token}").strip()
+        token = self.documented("kubernetes.md", "{.data.operator-token}").strip()
         assert self.client.get("/cairn/console").status == 200
         for sent, expected in ((token, 200), (self.key, 401)):
             assert self.client.get("/cairn/status", {"x-cairn-operator": sent}).status == expected
+
+    def test_tokens(self):
+        """Only the operators' token admits an operator, Prometheus' token reads all metrics, and commands in the Pods need no option."""
+        if not self.cluster.starts:
+            pytest.skip("this machine must reach the Pods")
+        tokens = self.credentials()
+        for kind in ("agent", "router", "metrics", "operator"):
+            token, is_operator = tokens[f"{kind}-token"], kind == "operator"
+            assert self.answers("router", 8443, "/cairn/status", token) == {200 if is_operator else 401}, kind
+            assert self.administers_index(token) == is_operator, kind
+        for role, port in (("index", 7401), ("router", 8444), ("agent", 7402)):
+            assert self.answers(role, port, "/metrics", tokens["metrics-token"]) == {200}, role
+            pod = self.pods(role)[0]["metadata"]["name"]
+            report = self.cluster.execute(pod, CAIRN, "doctor", "--config", f"/etc/cairn/{role}.toml", check=False)
+            print(report, flush=True)
+            assert report and not re.search("401|wrong token|token is missing|doesn't admit", report), report
+        assert "The fleet is serving" in self.cluster.execute("cairn-index-0", CAIRN, "status")
 
     def test_notes(self):
         """The notes say who can use the engines, and which Pods are engines."""
@@ -231,6 +249,15 @@ class TestChart(Release):
         self.cluster.kubectl("apply", "--dry-run=server", "--warnings-as-errors", "-f", "-", text=rendered)
         self.cluster.kubectl("label", "namespace", "default", f"{level}-")
         print(f"  {len(OPTIONAL)} sets of optional objects are valid", flush=True)
+
+    def test_schema(self):
+        """The chart's schema allows every field that the API server knows."""
+        known = json.loads(self.cluster.kubectl("get", "--raw", "/openapi/v3/api/v1"))["components"]["schemas"]
+        ours = json.loads((ROOT / CHART / "values.schema.json").read_text())["definitions"]
+        kinds = {"PodSpec": ours["pod"], "Volume": ours["volumes"]["items"], "VolumeMount": ours["volumeMounts"]["items"],
+                 "EnvVarSource": ours["env"]["items"]["properties"]["valueFrom"]}
+        for kind, schema in kinds.items():
+            assert not known[f"io.k8s.api.core.v1.{kind}"]["properties"].keys() - set(schema["propertyNames"]["enum"]), kind
 
     def test_scaling(self):
         """Autoscaling takes over the routers. Index nodes join when there are more, and must be removed from the cluster before there are fewer."""
@@ -372,6 +399,36 @@ class TestChart(Release):
             doctor = (CAIRN, "doctor", "--config", "/etc/cairn/agent.toml", "--json")
             advice = "no Pod matches `pool=engines` in namespace default"
             wait_until("doctor to name the selector", lambda: advice in self.cluster.execute(agent, *doctor, check=False), pause=0.5)
+
+    def test_fleet(self, tmp_path):
+        """Edits of tenants replace no Pod, and an invalid one doesn't stop the next Pod. Afterwards, the routers serve only tenants."""
+        if not self.cluster.starts:
+            pytest.skip("this machine must reach the routers' Pods")
+        old, new = "1" * 64, "2" * 64
+
+        def edit(keys, rest=""):
+            entries = "".join(f'key-{key[0]} = "sha256:{hashlib.sha256(key.encode()).hexdigest()}"\n' for key in keys)
+            (tmp_path / "fleet.toml").write_text(f'[[tenant]]\nname = "a"\n[tenant.keys]\n{entries}{rest}')
+            self.helm("upgrade", CHART, "--reset-then-reuse-values", "--set-file", f"router.fleet={tmp_path}/fleet.toml")
+            self.documented("kubernetes.md", "cairn/refreshed")
+
+        def admit(key):
+            return {status != 401 for status in self.answers("router", 8443, "/v1/models", key)}
+
+        def pods():
+            return {pod["metadata"]["name"]: (pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in self.pods()}
+
+        before, secret = pods(), self.credentials()
+        edit([old, new])
+        wait_until("the first tenant", lambda: admit(old) == admit(new) == {True} and admit(self.key) == {False}, pause=0.5)
+        edit([new], "[queue]\ntarget_tft_ms = 1\n")
+        wait_until("a revocation in an invalid edit", lambda: admit(old) == {False}, pause=0.5)
+        assert (pods(), self.credentials(), admit(new)) == (before, secret, {True})
+
+        self.cluster.kubectl("delete", "pod", self.routers()[0], "--grace-period=0", "--force")
+        [router] = wait_until("the next router", lambda: set(self.routers()) - before.keys(), pause=0.5)
+        assert (admit(new), admit(old), admit(self.key)) == ({True}, {False}, {False})
+        assert "target_tft_ms" in self.cluster.execute(router, CAIRN, "doctor", "--config", "/etc/cairn/router.toml", check=False)
 
     def uninstall(self):
         self.helm("uninstall")

@@ -48,10 +48,15 @@ engines:
   # the installation name the engines' flags.
   peerFetch: false
 
-# Token and TLS certificate of all Pods. By default the chart generates them once.
+# Tokens, the secret of the tenants' salts, and the TLS certificate. By default the chart generates them once.
 credentials:
-  # Secret of yours with token, tls.crt, tls.key and ca.crt; with cert-manager, only with token. Make it with `openssl rand -hex 32`.
+  # Secret of yours with tls.crt, tls.key and ca.crt, unless you use cert-manager. It also needs tenant-secret, and the keys that `tokens`
+  # names. Make each of these with `openssl rand -hex 32`.
   existingSecret: ""
+  # separate: each role has its own token, in the keys cluster-token, agent-token, router-token, operator-token and metrics-token.
+  # auto: separate, unless there is an existingSecret, or the release is from 0.11.0 or older. All Pods then share the key `token`.
+  # both: a step from one token to separate ones. docs/kubernetes.md has the steps.
+  tokens: auto
   # Let cert-manager issue and renew the certificate, from an issuer of yours (issuerRef) or a new self-signed one.
   certManager: {enabled: false, issuerRef: {}}
 
@@ -85,8 +90,11 @@ router:
   # Replaces `replicas`. Needs the metrics server.
   autoscaling: {enabled: false, minReplicas: auto, maxReplicas: 10, cpuPercent: 70}
   service: {type: ClusterIP, port: 443, annotations: {}}
-  # true: serve clients without any credential. Required unless engines.apiKeySecret is set, or `config` has tenants or client certificates.
+  # true: serve clients without any credential. Required unless engines.apiKeySecret is set, or there are tenants or client certificates.
   open: false
+  # Tenants, pools and the queue as TOML: [[tenant]], [[pool]] and [queue], with absolute paths. --set-file router.fleet=fleet.toml reads
+  # a file. A change replaces no Pod, whereas one of `config` replaces all routers. `cairn config check values.yaml` checks both.
+  fleet: ""
   # Longest time that a stopping router waits for its streams.
   drainSeconds: 300
   config: ""

@@ -17,8 +17,19 @@ sections. Lists of sections, which the user's can extend, come last.
 {{ include (printf "cairn.%s.sections" .role) .root }}
 {{- end }}
 
+{{/* Not empty if a role's value `config` has a setting, which TOML allows only once. Arguments: root, role, setting. */}}
+{{- define "cairn.config.has" -}}
+{{- if regexMatch (printf `(?m)^\s*(security\s*\.\s*)?%s\s*=` .setting) ((index .root.Values .role).config | default "") }}true{{ end -}}
+{{- end }}
+
+{{/* Arguments: root, role. */}}
 {{- define "cairn.security" -}}
-security.cluster_token_file = "/etc/cairn-credentials/token"
+{{- range $kind, $key := include "cairn.tokens.keys" . | fromJson }}
+{{- $setting := printf "%s_token_file" $kind }}
+{{- if not (include "cairn.config.has" (dict "root" $.root "role" $.role "setting" $setting)) }}
+security.{{ $setting }} = "/etc/cairn-credentials/{{ $key }}"
+{{- end }}
+{{- end }}
 security.tls_cert_file = "/etc/cairn-credentials/tls.crt"
 security.tls_key_file = "/etc/cairn-credentials/tls.key"
 security.tls_ca_file = "/etc/cairn-credentials/ca.crt"
@@ -49,7 +60,7 @@ node_id_from_hostname = true
 listen = "{{ include "cairn.any" . }}:7400"
 metrics_listen = "{{ include "cairn.any" . }}:7401"
 data_dir = "/var/lib/cairn/index"
-{{ include "cairn.security" . }}
+{{- include "cairn.security" (dict "root" . "role" "index") }}
 {{- end }}
 {{- define "cairn.index.sections" -}}
 {{- range $i, $address := splitList " " (include "cairn.index.addresses" .) }}
@@ -66,12 +77,23 @@ metrics_listen = "{{ include "cairn.any" . }}:8444"
 data_dir = "/var/lib/cairn/router"
 index = {{ include "cairn.index.urls" . }}
 drain_grace_ms = {{ mul .Values.router.drainSeconds 1000 }}
-{{- /* Routers decide exactly, and don't start without a credential. This says so before anything is installed. */}}
-{{- $credential := `(?m)^[^#\n]*(\[\[\s*tenant\s*\]\]|\b(tenant|tenants_file|api_key_file|engine_api_key_file|tls_client_ca_file|caller_networks)\s*=|\b(pass_through_checks_keys|open)\s*=\s*true)` }}
+{{- $config := .Values.router.config | default "" }}
+{{- $fleet := .Values.router.fleet | default "" }}
+{{- if not (regexMatch `(?m)^\s*(fleet_file\s*=|follow\s*=\s*["']cluster)` $config) }}
+fleet_file = "/etc/cairn-fleet/fleet.toml"
+{{- if not (include "cairn.config.has" (dict "root" . "role" "router" "setting" "tenant_secret_file")) }}
+tenant_secret_file = "/etc/cairn-credentials/tenant-secret"
+{{- end }}
+{{- else if $fleet }}
+{{- fail "router.fleet would have no effect, because router.config has fleet_file or follow = \"cluster\". Remove one of them." }}
+{{- end }}
+{{- /* Routers decide exactly, and serve nobody without a credential. This says so before anything is installed. */}}
+{{- $tenant := `(?m)^[^#\n]*(\[\[\s*["']?tenant["']?\s*\]\]|\btenant\s*=)` }}
+{{- $credential := `(?m)^[^#\n]*(\[\[\s*tenant\s*\]\]|\b(tenant|tenants_file|fleet_file|api_key_file|engine_api_key_file|tls_client_ca_file|caller_networks)\s*=|\b(pass_through_checks_keys|open)\s*=\s*true)` }}
 {{- if .Values.router.open }}
 open = true
-{{- else if not (or .Values.engines.apiKeySecret (regexMatch $credential (.Values.router.config | default ""))) }}
-{{- fail "The routers would serve every Pod of the cluster without a key. Set engines.apiKeySecret, add tenants or client certificates to router.config, or set router.open=true to serve everybody." }}
+{{- else if not (or .Values.engines.apiKeySecret (regexMatch $credential $config) (regexMatch $tenant $fleet)) }}
+{{- fail "The routers have no credential for clients. Set engines.apiKeySecret, add a tenant to router.fleet (one without keys admits nobody), add client certificates to router.config, or set router.open=true to serve everybody." }}
 {{- end }}
 {{- include "cairn.engineKey" . }}
 {{- if (.Values.picker).enabled }}
@@ -83,7 +105,7 @@ picker.tls = {{ .Values.picker.tls | default "self-signed" | quote }}
 picker.inference_pools = {{ include "cairn.engines.pools" . }}
 {{- end }}
 {{- end }}
-{{ include "cairn.security" . }}
+{{- include "cairn.security" (dict "root" . "role" "router") }}
 {{- end }}
 {{- define "cairn.router.sections" }}{{ end }}
 
@@ -111,7 +133,7 @@ kubernetes.peer_port = 5710
 kubernetes.transfer_domain_node_label = {{ quote . }}
 {{- end }}
 metrics.listen = "{{ include "cairn.any" . }}:7402"
-{{ include "cairn.security" . }}
+{{- include "cairn.security" (dict "root" . "role" "agent") }}
 {{- end }}
 {{- define "cairn.agent.sections" -}}
 {{- if include "cairn.hasDirectory" . }}
@@ -141,7 +163,7 @@ tls = false
 memory_mib = {{ int64 .Values.tier.memoryMiB }}
 siblings = [{{ printf "%s-tier-siblings.%s.svc:6380" (include "cairn.fullname" .) .Release.Namespace | quote }}]
 metrics.listen = "{{ include "cairn.any" . }}:7403"
-{{ include "cairn.security" . }}
+{{- include "cairn.security" (dict "root" . "role" "tier") }}
 {{- end }}
 {{- define "cairn.tier.sections" }}
 [[user]]

@@ -72,7 +72,7 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version }}
 {{ include "cairn.fullname" . }}-index.{{ .Release.Namespace }}
 {{- end }}
 
-{{/* Names of the Secrets with the token and with the certificate. */}}
+{{/* Names of the Secrets with the tokens and with the certificate. */}}
 {{- define "cairn.tokenSecret" -}}
 {{ .Values.credentials.existingSecret | default (printf "%s-credentials" (include "cairn.fullname" .)) }}
 {{- end }}
@@ -161,11 +161,11 @@ ConfigMap, a mistake would also reach the Pods that are to stay until the new on
 {{- if hasKey $annotations "cairn/config" -}}
 {{- fail (printf "podAnnotations: cairn/config has the configuration file. Use the value %s.config." .role) -}}
 {{- end -}}
+{{- /* Tells the next upgrade how far the Pods are. Its change also lets index nodes start with the present cluster token. */ -}}
+{{- $_ := set $annotations "cairn/tokens" (include "cairn.tokens" .root) -}}
 labels: {{ toYaml $labels | nindent 2 }}
 annotations:
-  {{- with $annotations }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
+  {{- toYaml $annotations | nindent 2 }}
   cairn/config: | {{ include "cairn.config" . | nindent 4 }}
 {{- end }}
 
@@ -267,6 +267,9 @@ volumeMounts:
   - {name: config, mountPath: /etc/cairn}
   - {name: credentials, mountPath: /etc/cairn-credentials}
   - {name: data, mountPath: /var/lib/cairn}
+  {{- if eq .role "router" }}
+  - {name: cairn-fleet, mountPath: /etc/cairn-fleet}
+  {{- end }}
   {{- if $sweeps }}
   - {name: directory, mountPath: /kv}
   {{- end }}
@@ -286,7 +289,16 @@ volumeMounts:
     sources:
       - secret:
           name: {{ include "cairn.tokenSecret" .root }}
-          items: [{key: token, path: token}]
+          items:
+            {{- range include "cairn.tokens.keys" . | fromJson }}
+            - {key: {{ . }}, path: {{ . }}}
+            {{- end }}
+      {{- if eq .role "router" }}
+      - secret:
+          name: {{ include "cairn.tokenSecret" .root }}
+          items: [{key: tenant-secret, path: tenant-secret}]
+          optional: true
+      {{- end }}
       - secret:
           name: {{ include "cairn.tlsSecret" .root }}
           items:
@@ -312,7 +324,7 @@ volumeMounts:
 {{- define "cairn.env" -}}
 {{- $all := list -}}
 {{- if has .role (list "index" "router") -}}
-{{- $all = include "cairn.cli" .root | fromYamlArray -}}
+{{- $all = include "cairn.cli" . | fromYamlArray -}}
 {{- end -}}
 {{- if eq .role "router" -}}
 {{- $all = prepend $all (dict "name" "CAIRN_ROUTER" "value" "https://localhost:8443") -}}
@@ -331,11 +343,18 @@ volumeMounts:
 {{- with $kept }}{{ toYaml . }}{{ end -}}
 {{- end }}
 
-{{/* Environment with which `kubectl exec ... -- cairn status` and `cairn explain` need no options. */}}
+{{/* Environment with which `kubectl exec ... -- cairn status` and `cairn explain` need no options. Arguments: root, role. */}}
 {{- define "cairn.cli" -}}
-- {name: CAIRN_INDEX, value: {{ include "cairn.index.addresses" . | replace " " "," | quote }}}
-- {name: CAIRN_CLUSTER_TOKEN_FILE, value: /etc/cairn-credentials/token}
-- {name: CAIRN_OPERATOR_TOKEN_FILE, value: /etc/cairn-credentials/token}
+{{- $keys := include "cairn.tokens.keys" . | fromJson -}}
+{{- $isSeparate := eq (include "cairn.tokens" .root) "separate" -}}
+- {name: CAIRN_INDEX, value: {{ include "cairn.index.addresses" .root | replace " " "," | quote }}}
+{{- with $keys.cluster }}
+- {name: CAIRN_CLUSTER_TOKEN_FILE, value: /etc/cairn-credentials/{{ . }}}
+{{- end }}
+- {name: CAIRN_OPERATOR_TOKEN_FILE, value: /etc/cairn-credentials/{{ ternary $keys.operator $keys.cluster $isSeparate }}}
+{{- if $isSeparate }}
+- {name: CAIRN_METRICS_TOKEN_FILE, value: /etc/cairn-credentials/{{ $keys.metrics }}}
+{{- end }}
 - {name: CAIRN_TLS_CA_FILE, value: /etc/cairn-credentials/ca.crt}
 - {name: CAIRN_TLS_CERT_FILE, value: /etc/cairn-credentials/tls.crt}
 - {name: CAIRN_TLS_KEY_FILE, value: /etc/cairn-credentials/tls.key}

@@ -8,8 +8,10 @@ kind: Secret
 metadata:
   name: {{ include "cairn.tokenSecret" . }}
   labels: {{ include "cairn.labels" (dict "root" . "role" "credentials") | nindent 4 }}
+  annotations: {cairn/shared-token: {{ include "cairn.sharedToken" . }}}
 data:
-  token: {{ include "cairn.generatedSecret" $known.token }}
+  {{- include "cairn.tokens.data" (dict "root" . "known" $known) | nindent 2 }}
+  tenant-secret: {{ index $known "tenant-secret" | default (include "cairn.generatedSecret" "") }}
   {{- if not $credentials.certManager.enabled }}
   {{- if index $known "tls.crt" }}
   {{- range $key := list "tls.crt" "tls.key" "ca.crt" }}

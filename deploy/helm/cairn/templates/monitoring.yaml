@@ -35,7 +35,7 @@ spec:
     - port: metrics
       scheme: https
       authorization:
-        credentials: {name: {{ include "cairn.tokenSecret" . }}, key: token}
+        credentials: {name: {{ include "cairn.tokenSecret" . }}, key: {{ include "cairn.tokens.sent" (dict "root" . "kind" "metrics") }}}
       tlsConfig:
         serverName: {{ $name }}-router.{{ .Release.Namespace }}.svc
         ca:

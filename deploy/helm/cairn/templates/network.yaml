@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $name := include "cairn.fullname" . }}
-{{- /* Metrics ports are open to all Pods: they require the token. Probes of the node are always allowed. */}}
+{{- /* Metrics ports are open to all Pods: they require a token. Probes of the node are always allowed. */}}
 {{- $clients := .Values.networkPolicy.clients }}
 {{- $open := dict "index" (list 7401) "router" (ternary (list 8443 8444) (list 8444) (empty $clients)) "agent" (list 7402) }}
 {{- if (.Values.picker).enabled }}

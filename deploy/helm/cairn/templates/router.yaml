@@ -47,7 +47,17 @@ spec:
             periodSeconds: 2
       volumes:
         - {name: data, emptyDir: {}}
+        - {name: cairn-fleet, configMap: {name: {{ include "cairn.fullname" . }}-fleet}}
         {{- include "cairn.volumes" $root | nindent 8 }}
+---
+{{- /* Always there, and without a checksum in the Pods' template: routers follow its edits, also that of the first tenant. */}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "cairn.fullname" . }}-fleet
+  labels: {{ include "cairn.labels" $root | nindent 4 }}
+data:
+  fleet.toml: {{ .Values.router.fleet | default "" | toJson }}
 ---
 apiVersion: v1
 kind: Service
