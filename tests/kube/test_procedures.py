@@ -43,7 +43,7 @@ def chart_of(commit, folder):
 def install_with_one_token(release, folder, *values):
     """With that release's program if it is there. The feature level stays, so that the program can come back."""
     image = "one-token" if ONE_TOKEN_PROGRAM.exists() else release.cluster.image
-    own = f"image.repository={image},index.config=feature_level_delay_s = 3600"
+    own = f"image.repository={image},tier.enabled=true,tier.memoryMiB=64,index.config=feature_level_delay_s = 3600"
     release.helm("install", chart_of(ONE_TOKEN, folder), *release.values(), "--set", own, *values)
     release.follow("one token", 2)
     release.await_response("one token")
@@ -56,10 +56,11 @@ def check_no_call_was_rejected(release):
 
 def check_token_is_revoked(release, token):
     wait_until("the index to reject the shared token", lambda: not release.administers_index(token), pause=1)
-    for tried, expected in ((token, 401), (release.credentials()["operator-token"], 200)):
-        for role, port, path in (("router", 8443, "/cairn/status"), ("index", 7401, "/metrics"), ("agent", 7402, "/metrics")):
-            wanted = {401 if role == "agent" else expected}
-            wait_until(f"{wanted} from each {role}", lambda of=(role, port, path, tried), wanted=wanted: release.answers(*of) == wanted)
+    tokens = release.credentials()
+    for role, port in (("index", 7401), ("router", 8444), ("agent", 7402), ("tier", 7403)):
+        wait_until(f"each {role} to reject it", lambda of=(role, port): release.answers(*of, "/metrics", token) == {401}, pause=1)
+        assert release.answers(role, port, "/metrics", tokens["metrics-token"]) == {200}, role
+    assert [release.answers("router", 8443, "/cairn/status", each) for each in (token, tokens["operator-token"])] == [{401}, {200}]
     release.follow("separate tokens", 2)
     release.await_response("separate tokens")
 
