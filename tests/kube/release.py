@@ -1,6 +1,7 @@
 """A release of the chart beside simulated engines, and the commands that the documentation gives for it."""
 
 import base64
+import functools
 import http.client
 import json
 import os
@@ -135,8 +136,12 @@ class Release:
         secret = json.loads(self.cluster.kubectl("get", "secret", "cairn-credentials", "-o", "json"))["data"]
         return {key: base64.b64decode(value).decode() for key, value in secret.items()}
 
+    @functools.cached_property
+    def ca(self) -> str:
+        return self.credentials()["ca.crt"]
+
     def connect(self) -> Client:
-        return Client(self.cluster.address("cairn-router"), "cairn-router.default.svc", self.credentials()["ca.crt"], self.key)
+        return Client(self.cluster.address("cairn-router"), "cairn-router.default.svc", self.ca, self.key)
 
     def pods(self, role: str = "") -> list[Any]:
         """The Pods of the release that aren't ending."""
@@ -145,8 +150,7 @@ class Release:
 
     def answers(self, role: str, port: int, path: str, token: str) -> set[int]:
         """The statuses with which the Pods of a role answer a token. Needs a cluster that the test has started."""
-        ca = self.credentials()["ca.crt"]
-        clients = [Client((pod["status"]["podIP"], port), "cairn-router.default.svc", ca, token) for pod in self.pods(role)]
+        clients = [Client((pod["status"]["podIP"], port), "cairn-router.default.svc", self.ca, token) for pod in self.pods(role)]
         return {client.get(path, {"authorization": f"Bearer {token}"}).status for client in clients}
 
     def administers_index(self, token: str) -> bool:
