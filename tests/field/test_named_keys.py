@@ -96,6 +96,20 @@ def test_mistake_in_the_only_tenant_opens_no_router(today):
     assert statuses(fleet.router(), {}) == [401]
 
 
+@pytest.mark.parametrize("line", ['keys = "{key}"', 'keys.{key} = "x"', 'keys.ci = "{key}"', "keys.ci = {key}", 'keys = ["{key}"]'])
+def test_key_in_the_place_of_its_hash_is_not_logged(today, line):
+    fleet, key = Followed(today), "c4" * 16
+    fleet.write(f'[[tenant]]\nname = "a"\n{line.format(key=key)}\n')
+    router = fleet.router()
+    assert "fleet_file" in router.role.text() and key not in router.role.text() + json.dumps(router.status())
+
+
+def test_stray_header_lifts_no_limit_of_a_tenant(today):
+    fleet, (key, entry) = Followed(today), make(today, "ci")
+    fleet.write(f'[[tenant]]\nname = "a"\nkeys.ci = "{entry["ci"]}"\n[limits]\nmodels = ["other"]\n')
+    assert statuses(fleet.router(), key) == [401]
+
+
 def test_hashes_need_a_secret_at_a_router_that_follows_its_file(today):
     _, entry = make(today, "ci")
     file = today.folder / "router.toml"

@@ -3,13 +3,16 @@
 import json
 import os
 import random
+import shutil
 import socket
 import subprocess
+from pathlib import Path
 
 import client
 import pytest
 from applied import Cluster
 from mock_engine import MockEngine
+from roles import toml
 from slow_link import SlowLink
 from test_apply import bearer, statuses
 from test_names import problems, tenant
@@ -86,6 +89,39 @@ def test_restore_brings_no_key_back(today, cluster):
     assert [statuses(router, kept, revoked) for router in (running, *starting)] == [[200, 401]] * 3
 
 
+@pytest.mark.parametrize("loss", ["restore", "older directory", "rebuild"])
+def test_apply_after_a_loss_remembers_what_only_routers_knew(today, cluster, loss):
+    [router], (a, revoked), (b, later), (c, _) = cluster.serving("one"), tenant(today, "a"), tenant(today, "b"), tenant(today, "c")
+    cluster.apply(tenant=[a, c])
+    backup = save(cluster)
+    cluster.node.stop()
+    shutil.copytree(today.folder / "index", today.folder / "copy")
+    cluster.start_node()
+    cluster.apply(tenant=[b, c])
+    if loss == "restore":
+        cluster.restore(backup)
+    else:
+        cluster.node.kill()
+        shutil.rmtree(today.folder / "index")
+        if loss == "older directory":
+            (today.folder / "copy").rename(today.folder / "index")
+        cluster.start_node()
+    [new] = cluster.serving("two")
+    await_report(cluster, router)
+    assert statuses(new, revoked) == [503]
+
+    cluster.apply(tenant=[c])
+    for stale in (a, b):
+        assert "--readmit" in cluster.try_apply({"tenant": [stale, c]}).stderr
+    assert [statuses(each, revoked, later) for each in (router, new)] == [[401, 401]] * 2
+
+
+def test_command_of_the_last_release_cannot_forget_a_revocation(cluster, released):
+    cluster.apply()
+    cluster.bed = released
+    assert "too old" in cluster.try_apply({"queue": {"target_ttft_ms": 5_000}}).stderr
+
+
 @pytest.mark.parametrize("fault", ["restart", "namesake"])
 def test_apply_fails_while_a_router_is_cut_off(today, cluster, fault):
     link, (a, key) = SlowLink(cluster.index), tenant(today, "a")
@@ -96,9 +132,11 @@ def test_apply_fails_while_a_router_is_cut_off(today, cluster, fault):
     wait_until("both are listed", lambda: len(cluster.apply(tenant=[a])["routers"]) == 2, pause=0.5)
 
     link.delay_s = HANG_SECONDS
-    cluster.node.kill() if fault == "restart" else far.role.kill()
     if fault == "restart":
+        cluster.node.kill()
         cluster.start_node()
+    else:
+        far.role.kill()
     done = cluster.try_apply({}, "--timeout", "2s")
     assert done.returncode == 1 and far.url in done.stderr, done
     assert fault != "restart" or statuses(far, key) == [200]
@@ -237,3 +275,22 @@ def test_index_of_a_closed_cairn_up_needs_a_token(today):
         # An unchanged file would need no right to apply.
         file.write_text(file.read_text() + "weight = 2\n" * (not options))
         assert subprocess.run([*command, *options], capture_output=True, timeout=HANG_SECONDS, check=False).returncode == code, options
+
+
+def test_cairn_up_starts_after_a_kill_and_can_readmit(today):
+    (a, _), (b, _), file = tenant(today, "a"), tenant(today, "b"), today.folder / "fleet.toml"
+    small = ["--index-nodes", "1", "--engines", "sim:1", "--port", "0", "--data", str(today.folder / "up")]
+    for section, options in (a, ["--routers", "2"]), (b, ["--routers", "1"]), (a, ["--routers", "1", "--readmit", "a"]):
+        file.write_text(toml({"tenant": [section]}))
+        up = today.start("up", ["up", "--json", "--apply", str(file), *small, *options])
+        pids = json.loads(up.first_line())["pids"]
+        up.kill()
+        for pid in pids.values():
+            wait_until("its process has ended", lambda pid=pid: not is_running(pid))
+
+
+def is_running(pid):
+    try:
+        return "zombie" not in Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False

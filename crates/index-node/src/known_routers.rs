@@ -1,14 +1,14 @@
 //! The routers that this node has heard of lately, and the configuration that each serves with.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cairn_proto::v1::{RouterNotes, RouterState, RouterStatus, RoutersReply};
 use prost::Message;
 
-/// Name of the file in the data directory. A router that is cut off doesn't report again after the node's restart.
-pub(crate) const FILE: &str = "routers";
+/// Name of the file in a node's data directory that lists its routers. One that is cut off doesn't report again after a restart.
+pub const FILE: &str = "routers";
 /// A router is silent after this time without notes. Routers send them every two seconds.
 const SILENT_AFTER: Duration = Duration::from_secs(6);
 /// A silent router is listed for this time. It may be cut off, and still admit a revoked key.
@@ -18,8 +18,8 @@ const ROUTERS_MAX: usize = 4_096;
 
 struct Heard {
     at: Instant,
-    /// How long the router had been silent at that time.
-    silence: Duration,
+    /// For a router that this run of the node hasn't heard itself: how long it had been silent at that time.
+    silence: Option<Duration>,
     url: String,
     state: Option<RouterState>,
 }
@@ -29,6 +29,10 @@ struct Heard {
 pub(crate) struct KnownRouters(BTreeMap<(String, u64), Heard>);
 
 impl Heard {
+    fn version_at_ms(&self) -> u64 {
+        self.state.as_ref().map_or(0, |state| state.version_at_ms)
+    }
+
     fn runs(&self) -> bool {
         !self.state.as_ref().is_some_and(|state| state.is_stopping)
     }
@@ -39,37 +43,57 @@ impl KnownRouters {
     pub(crate) fn load(path: &Path, now: Instant) -> std::io::Result<Self> {
         let age = path.metadata()?.modified()?.elapsed().unwrap_or_default();
         let saved = RoutersReply::decode(&*std::fs::read(path)?)?;
-        let known = saved.routers.into_iter().zip(0..).map(|(router, number)| {
-            let heard = Heard {
-                at: now.checked_sub(SILENT_AFTER).unwrap_or(now),
-                silence: age + Duration::from_millis(router.silent_ms),
-                url: router.url,
-                state: router.state,
-            };
-            ((router.name, number), heard)
-        });
-        Ok(Self(known.collect()))
+        let mut known = Self::default();
+        known.adopt(saved.routers, age, now);
+        Ok(known)
+    }
+
+    /// Replaces the routers that this node hasn't heard itself by those of a list of this `age`.
+    pub(crate) fn adopt(&mut self, routers: Vec<RouterStatus>, age: Duration, now: Instant) {
+        self.0.retain(|_, heard| heard.silence.is_none());
+        let heard = HashSet::<_>::from_iter(
+            self.0
+                .iter()
+                .map(|((name, _), heard)| (name.clone(), heard.url.clone())),
+        );
+        for (router, number) in routers.into_iter().take(ROUTERS_MAX).zip(0..) {
+            if !heard.contains(&(router.name.clone(), router.url.clone())) {
+                let unheard = Heard {
+                    at: now.checked_sub(SILENT_AFTER).unwrap_or(now),
+                    silence: Some(age + Duration::from_millis(router.silent_ms)),
+                    url: router.url,
+                    state: router.state,
+                };
+                self.0.insert((router.name, number), unheard);
+            }
+        }
+    }
+
+    /// Whether a router has a version of the configuration from after this time.
+    pub(crate) fn has_version_after(&self, at_ms: u64) -> bool {
+        self.0.values().any(|heard| heard.version_at_ms() > at_ms)
     }
 
     /// The content of the file for [`KnownRouters::load`].
     pub(crate) fn encode(&self, now: Instant) -> Vec<u8> {
         let mut routers = self.list(now);
         for (router, heard) in routers.iter_mut().zip(self.0.values().filter(|heard| heard.runs())) {
-            router.silent_ms += heard.silence.as_millis() as u64;
+            router.silent_ms += heard.silence.unwrap_or_default().as_millis() as u64;
         }
         RoutersReply { routers }.encode_to_vec()
     }
 
-    /// Records the notes of a router that has started at `boot`. Returns whether a router has come or gone.
+    /// Records the notes of a router that has started at `boot`. Returns whether it is new, stops, or has another version.
     pub(crate) fn hear(&mut self, name: &str, boot: u64, notes: &RouterNotes, now: Instant) -> bool {
         let key = (name.to_owned(), boot);
         let heard = Heard {
             at: now,
-            silence: Duration::ZERO,
+            silence: None,
             url: notes.url.clone(),
             state: notes.state.clone(),
         };
-        let is_known = (self.0.get(&key)).is_some_and(|known| known.url == heard.url && known.runs() == heard.runs());
+        let outline = |heard: &Heard| (heard.url.clone(), heard.runs(), heard.version_at_ms(), heard.silence);
+        let is_known = self.0.get(&key).is_some_and(|known| outline(known) == outline(&heard));
         if !is_known {
             // It replaces its previous run. Routers of several hosts may all have a loopback address.
             let host = |heard: &Heard| heard.state.as_ref().map(|state| state.host.clone());
@@ -93,7 +117,8 @@ impl KnownRouters {
             Some(state) if !state.is_stopping => LISTED_FOR,
             Some(_) | None => SILENT_AFTER,
         };
-        self.0.retain(|_, heard| now + heard.silence < heard.at + time(heard));
+        self.0
+            .retain(|_, heard| now + heard.silence.unwrap_or_default() < heard.at + time(heard));
     }
 
     /// The routers that haven't said that they stop.
@@ -163,5 +188,10 @@ mod tests {
         assert_eq!(silent, [true, false]);
         known.expire(start + LISTED_FOR / 2);
         assert_eq!(known.list(start).len(), 1);
+
+        // The leader knows that all have stopped meanwhile.
+        let mut known = KnownRouters::load(file.path(), start).unwrap();
+        known.adopt(Vec::new(), Duration::ZERO, start);
+        assert!(known.list(start).is_empty());
     }
 }

@@ -25,11 +25,13 @@ mod metrics;
 mod node;
 mod peers;
 mod recovery;
+mod router_census;
 mod running;
 mod service;
 mod starvation;
 
 pub use config::{Config, ConfigError, InitialMember, KeySeed};
+pub use known_routers::FILE as ROUTERS_FILE;
 pub use running::{Running, StartError, recover, restore, start, start_on};
 
 /// Private parsers, for the property tests and the fuzz targets.

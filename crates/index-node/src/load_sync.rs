@@ -242,6 +242,17 @@ impl LoadHub {
         self.table.lock().known_routers.list(Instant::now())
     }
 
+    /// Takes the leader's word on the routers that this node hasn't heard itself.
+    pub(crate) fn adopt_routers(&self, routers: Vec<RouterStatus>) {
+        (self.table.lock().known_routers).adopt(routers, Duration::ZERO, Instant::now());
+        self.save_routers(Duration::ZERO);
+    }
+
+    /// Whether a router has a version of the configuration from after this time.
+    pub(crate) fn has_router_beyond(&self, at_ms: u64) -> bool {
+        self.table.lock().known_routers.has_version_after(at_ms)
+    }
+
     /// The findings of all routers, each once.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let table = self.table.lock();
@@ -322,7 +333,7 @@ enum Kept {
 }
 
 impl Table {
-    /// Returns whether a router has come or gone.
+    /// Returns whether the saved routers are outdated.
     fn hear(&mut self, frame: &SoftFrame, now: Instant) -> bool {
         let Some(Frame::Router(router)) = &frame.frame else {
             return false;

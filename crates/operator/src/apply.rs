@@ -18,7 +18,7 @@ use anyhow::{bail, ensure};
 use cairn_cli::block_on;
 use cairn_cli::output::{self, counted};
 use cairn_fleet::engine_model::Micros;
-use cairn_index::{CONFIGURATION_BYTES_MAX, Change};
+use cairn_index::{CONFIGURATION_BYTES_MAX, Change, FeatureLevel};
 use cairn_proto::v1::configure_client::ConfigureClient;
 use cairn_proto::v1::{self, ApplyRequest, StatusRequest};
 use clap::Args;
@@ -110,7 +110,7 @@ async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
     let index = args.access.with_cluster_token(token).through_elections();
     let stored = Stored::fetch(&index, 0).await?;
     let rollout = Rollout::new(&index, &args.access.access, &args.router)?;
-    let lost = rollout.lost_revocations(&stored).await?;
+    let lost = rollout.lost_keys(&stored).await?;
     let is_restored = lost.is_some() && stored.version.is_some();
     let next = revocations::next_version(args, &index, file, &stored, lost).await?;
     note_unknown_pools(&index, &next).await;
@@ -240,6 +240,7 @@ async fn store(
         .map(|note| note.chars().take(NOTE_CHARS_MAX).collect::<String>());
     let request = ApplyRequest {
         replaces,
+        feature_level: FeatureLevel::LATEST.0,
         settings: next.settings.encode().into(),
         keys: next.keys.encode().into(),
         detail: difference::summary(

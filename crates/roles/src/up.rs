@@ -107,6 +107,9 @@ pub struct UpArgs {
     /// Prints the `cairn apply` with which to try a change.
     #[arg(long, value_name = "FILE")]
     apply: Option<PathBuf>,
+    /// Admit this tenant's keys although an earlier run with the same --data has revoked them; repeat for more.
+    #[arg(long, value_name = "TENANT", requires = "apply")]
+    readmit: Vec<String>,
     /// OTLP endpoint for traces, such as http://127.0.0.1:4317 (Jaeger); empty: that of OTEL_EXPORTER_OTLP_ENDPOINT, if set.
     #[arg(long, value_name = "URL", default_value = "")]
     otlp: String,

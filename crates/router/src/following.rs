@@ -24,7 +24,7 @@ const INDEX_WAIT: Duration = Duration::from_secs(3);
 /// Time after which a refused version is tried again. An operator may have copied the tokenizer meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum number of revoked keys that a router tells a restored index about. They take 80 KB of its notes.
+/// Maximum number of revoked keys, and of valid ones, that a router tells a restored index about. They take 160 KB of its notes.
 const REPORTED_KEYS_MAX: usize = 10_000;
 
 /// The present version in the view.
@@ -53,7 +53,7 @@ pub(crate) async fn run(operator: Arc<Operator>, kept: Option<Kept>) {
         kept: kept.map(Arc::new),
         operator: Arc::clone(&operator),
     };
-    follower.note_revoked();
+    follower.note_keys();
     let is_current = async {
         while !view.has_caught_up() {
             view.configuration_changed().await;
@@ -184,7 +184,7 @@ impl Follower {
     async fn keep(&mut self, next: Kept) {
         let (next, host) = (Arc::new(next), Arc::clone(&self.live.host));
         self.kept = Some(Arc::clone(&next));
-        self.note_revoked();
+        self.note_keys();
         let saved = blocking(move || next.save(&host.data_dir)).await;
         if let Err(problem) = &saved {
             tracing::error!(problem, "can't keep the cluster's configuration for a restart");
@@ -217,9 +217,9 @@ impl Follower {
         self.report();
     }
 
-    fn note_revoked(&self) {
+    fn note_keys(&self) {
         if let Some(kept) = &self.kept {
-            *self.live.revoked.lock() = (kept.stamp(), kept.keys.latest_revoked(REPORTED_KEYS_MAX));
+            *self.live.kept_keys.lock() = (kept.stamp(), kept.keys.some_fingerprints(REPORTED_KEYS_MAX));
         }
     }
 

@@ -21,6 +21,7 @@ use crate::access::rule::Listed;
 use crate::access::tenants::{Tenant, Tenants};
 use crate::config::{Config, Follow, PoolConfig, QueueConfig};
 pub(crate) use digests::Digests;
+use document::Fingerprints;
 use mark::Mark;
 
 /// Each alias, with the name of its `[[pool]]` section.
@@ -42,8 +43,8 @@ pub(crate) struct Live {
     pub mark: Mark,
     /// How far the router has followed the cluster.
     pub progress: Mutex<Progress>,
-    /// The version that the router keeps, and the fingerprints of its latest revoked keys.
-    pub revoked: Mutex<(Stamp, Vec<u64>)>,
+    /// The version that the router keeps, and its keys, for an index that has lost that version.
+    pub kept_keys: Mutex<(Stamp, Fingerprints)>,
     sections: ArcSwap<Sections>,
     /// Held during a change.
     inputs: Mutex<Inputs>,
@@ -97,7 +98,7 @@ impl Live {
             tenants: Arc::default(),
             mark: Mark::new(&config),
             progress: Mutex::default(),
-            revoked: Mutex::default(),
+            kept_keys: Mutex::default(),
             sections: ArcSwap::default(),
             inputs: Mutex::default(),
             changed: Notify::new(),

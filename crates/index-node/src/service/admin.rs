@@ -11,8 +11,6 @@ use crate::history::{change, log};
 use crate::node::Target;
 use crate::peers::{FORWARDED, forwarded, forwarded_change, forwarding_failed};
 
-/// A node has heard of all routers this long after its start.
-const ROUTERS_HEARD_AFTER: Duration = Duration::from_millis(3_500);
 /// How long a follower waits for the leader's status before replying with the local status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of a snapshot: enough for a hundred million block locations on a slow disk.
@@ -136,7 +134,7 @@ impl v1::admin_server::Admin for Service {
                 .await
                 .map_err(forwarding_failed);
         }
-        tokio::time::sleep_until((self.node.started + ROUTERS_HEARD_AFTER).into()).await;
+        self.node.await_routers().await;
         let routers = self.node.loads.routers();
         Ok(Response::new(v1::RoutersReply { routers }))
     }

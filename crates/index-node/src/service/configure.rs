@@ -89,6 +89,12 @@ impl Service {
             )));
         }
 
+        if node.feature_level() >= FeatureLevel::KEYS && FeatureLevel(request.feature_level) < FeatureLevel::KEYS {
+            return Err(Status::failed_precondition(
+                "this `cairn` is too old to keep revoked keys revoked; use that of the index nodes' release",
+            ));
+        }
+
         let _one_at_a_time = node.changing.lock().await;
         node.catch_up(None).await?;
         let change = change(author, "apply", &request.detail);

@@ -168,6 +168,7 @@ impl Subscriber {
         let (node, committed) = (Arc::clone(&self.node), Arc::clone(&self.committed));
         let find_committed = async move {
             while node.catch_up(None).await.is_err() {}
+            node.await_version_of_routers().await;
             committed.store(node.feed.applied(), Ordering::Relaxed);
             std::future::pending().await
         };

@@ -13,6 +13,7 @@ use crate::harness::{Cluster, admin, channel, status_of};
 /// The keys are the settings backwards.
 fn request(author: &str, replaces: u64, settings: &[u8]) -> Request<v1::ApplyRequest> {
     let request = v1::ApplyRequest {
+        feature_level: FeatureLevel::LATEST.0,
         replaces,
         settings: settings.to_vec().into(),
         keys: Vec::from_iter(settings.iter().rev().copied()).into(),

@@ -125,7 +125,7 @@ fn keys(old: &Content, was: Option<&Value>, new: &Content, is: &Value) -> Vec<St
     let parts = [
         (!added.is_empty(), listed(&added, Some(is), "added")),
         (!revoked.is_empty(), listed(&revoked, was, "revoked")),
-        (is_renamed, "the same keys with other names".to_owned()),
+        (is_renamed, "the same keys, with other names of keys".to_owned()),
         (
             new.count(name) == 0 && (was.is_none() || !revoked.is_empty()),
             "no key, so its clients get status 401".to_owned(),

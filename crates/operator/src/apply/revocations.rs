@@ -3,6 +3,7 @@
 use anyhow::{bail, ensure};
 use cairn_cli::output;
 use cairn_index::FeatureLevel;
+use cairn_router::document::Fingerprints;
 
 use super::ApplyArgs;
 use super::version::{Content, File, Stored};
@@ -11,23 +12,30 @@ use crate::inspect::IndexAccess;
 /// Maximum number of revoked keys that an error names.
 const KEYS_SHOWN: usize = 10;
 
-/// The version that the `file` or a rollback makes of the `stored` one. `lost` is set if the index may lack revocations, and has those
-/// that routers know.
+/// The version that the `file` or a rollback makes of the `stored` one. `lost` is set if the index may lack revocations, and has the
+/// keys that routers know.
 pub(super) async fn next_version(
     args: &ApplyArgs,
     index: &IndexAccess,
     file: Option<File>,
     stored: &Stored,
-    lost: Option<Vec<u64>>,
+    lost: Option<Fingerprints>,
 ) -> anyhow::Result<Content> {
     let mut before = stored.content.clone();
-    before.keys.revoke(lost.as_deref().unwrap_or_default());
+    let of_routers = lost.clone().unwrap_or_default();
+    before.keys.revoke(&of_routers.revoked);
     let mut next = match file {
         Some(file) => {
             let mut next = file.content(&before.keys)?;
-            args.readmit.iter().for_each(|tenant| next.keys.readmit(tenant));
+            for tenant in &args.readmit {
+                ensure!(
+                    next.keys.count(tenant) > 0,
+                    "--readmit {tenant}: the file has no key for a tenant of that name"
+                );
+                next.keys.readmit(tenant);
+            }
             check_none_revived(&next)?;
-            next.keys.remember_revoked(&before.keys);
+            next.keys.remember_revoked(&before.keys, &of_routers.valid);
             next
         }
         None => {

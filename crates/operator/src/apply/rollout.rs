@@ -5,10 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use bytes::Bytes;
 use cairn_index::Change;
 use cairn_proto::v1::{ConfigurationRequest, RouterStatus, RoutersRequest, Version};
+use cairn_router::document::Fingerprints;
 use futures::future::join_all;
 use http::Method;
 use serde::Serialize;
@@ -63,13 +64,25 @@ impl<'a> Rollout<'a> {
         Ok(Self { index, access, named })
     }
 
-    /// The revoked keys that routers know, if the index may lack some: it was restored, or a router has a later version.
-    pub(super) async fn lost_revocations(&self, stored: &Stored) -> anyhow::Result<Option<Vec<u64>>> {
+    /// The keys that routers know, if the index may lack revocations: it was restored, or a router has a later version.
+    pub(super) async fn lost_keys(&self, stored: &Stored) -> anyhow::Result<Option<Fingerprints>> {
         let at_ms = stored.version.as_ref().map_or(0, |version| version.at_ms);
         let routers = self.listed().await?;
-        let states = Vec::from_iter(routers.into_iter().filter_map(|router| router.state));
-        let is_behind = stored.is_restored || states.iter().any(|state| state.version_at_ms > at_ms);
-        Ok(is_behind.then(|| states.into_iter().flat_map(|state| state.revoked_keys).collect()))
+        let states = || routers.iter().filter_map(|router| router.state.as_ref());
+        if !stored.is_restored && states().all(|state| state.version_at_ms <= at_ms) {
+            return Ok(None);
+        }
+
+        if let Some((url, _)) = self.unlisted(&routers).await.first() {
+            bail!(
+                "nothing was changed. The index may lack revocations, as after a restore, and the router {url} hasn't told it those \
+                 that it knows. Let it reach the index, or leave it out of --router"
+            );
+        }
+        Ok(Some(Fingerprints {
+            revoked: states().flat_map(|state| &state.revoked_keys).copied().collect(),
+            valid: states().flat_map(|state| &state.valid_keys).copied().collect(),
+        }))
     }
 
     /// Waits until each router serves with the version, or won't. Unless the version `is_new`, a refusal may be outdated.

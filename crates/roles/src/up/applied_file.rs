@@ -29,11 +29,13 @@ pub struct AppliedFile {
     pub path: PathBuf,
     config: FleetConfig,
     written: toml::Table,
+    /// The tenants whose revoked keys the first apply admits again.
+    readmitted: Vec<String>,
 }
 
 impl AppliedFile {
     /// Finds the faults of the file's text before any process starts.
-    pub fn read(file: &Path) -> anyhow::Result<Self> {
+    pub fn read(file: &Path, readmitted: &[String]) -> anyhow::Result<Self> {
         ensure!(
             file.is_file(),
             "{} is missing, or no regular file; name a file with [[tenant]], [[pool]] or [queue] sections",
@@ -41,7 +43,12 @@ impl AppliedFile {
         );
         let (config, written) = read_fleet(file)?;
         let path = std::path::absolute(file)?;
-        Ok(Self { path, config, written })
+        Ok(Self {
+            path,
+            config,
+            written,
+            readmitted: readmitted.to_vec(),
+        })
     }
 
     /// The tenants, with the absolute paths of their keys.
@@ -99,6 +106,7 @@ impl AppliedFile {
     /// Returns when all routers serve with the file. It replaces the version of an earlier run, whoever has applied that.
     pub async fn apply(&self, plan: &Plan) -> anyhow::Result<()> {
         let mut arguments = self.arguments(plan);
+        arguments.extend(self.readmitted.iter().map(|tenant| format!("--readmit={tenant}")));
         let dry_run = [&arguments[..], &["--dry-run".to_owned(), "--json".to_owned()]].concat();
         let compared: Value = serde_json::from_slice(&run(&dry_run).await?.stdout)?;
         arguments.extend(["--replaces".to_owned(), compared["version"].to_string()]);

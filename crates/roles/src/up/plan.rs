@@ -87,7 +87,9 @@ impl Plan {
                 folder.display()
             );
         }
-        let applied = args.apply.as_deref().map(AppliedFile::read).transpose();
+        let applied = (args.apply.as_deref())
+            .map(|file| AppliedFile::read(file, &args.readmit))
+            .transpose();
         let applied = applied.context("cannot use --apply")?;
         let (data, temporary) = data_dir(args.data.as_deref())?;
         let lock = lock(&data)?;
@@ -273,6 +275,12 @@ impl Plan {
             first.push(self.role_spec(&format!("engine-{}", i + 1), "engine", &text)?);
         }
         for (i, port) in self.index.clone().iter().enumerate() {
+            // The routers of an earlier run have ended with it. The file is missing at the first start.
+            let _ = std::fs::remove_file(
+                self.data
+                    .join(format!("index-{}", i + 1))
+                    .join(cairn_index_node::ROUTERS_FILE),
+            );
             let text = self.index_config(i, *port, metrics.index[i], &telemetry);
             first.push(self.role_spec(&format!("index-{}", i + 1), "index", &text)?);
         }

@@ -14,6 +14,8 @@ use crate::access::tenants::{KEYS_MAX, KeyHash, hash};
 const SCHEME: &str = "sha256:";
 /// A key without a name is called after this many bytes of its hash. That is too few to confirm a guessed key.
 const NAMING_BYTES: usize = 3;
+/// An error has only this much of a key's name.
+const NAME_CHARS_SHOWN: usize = 8;
 
 /// A tenant under `[[tenant]]`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -28,7 +30,7 @@ pub struct TenantConfig {
     #[schemars(example = "/etc/cairn/team-a.key")]
     pub api_key_file: PathBuf,
     /// Its keys by name, each as `sha256:` and the key's hash. `cairn config key` makes one. Such a file has no secret.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "named_hashes")]
     #[schemars(with = "Option<serde_json::Value>", example = serde_json::json!({"ci": "sha256:HASH"}))]
     pub keys: Option<BTreeMap<String, String>>,
     /// File with the secret that its cache salts are derived with; tenants with the same secret share a cache. Without it, the
@@ -111,8 +113,11 @@ impl TenantConfig {
                 ));
             }
             for (name, text) in keys {
+                // A name may be the key itself too.
+                let start = String::from_iter(name.chars().take(NAME_CHARS_SHOWN));
                 check_key_name(name).map_err(|problem| wrong("keys", problem))?;
-                parse_hash(text).map_err(|problem| wrong(&format!("keys.{name}"), problem))?;
+                parse_hash(text)
+                    .map_err(|problem| wrong("keys", &format!("the entry that begins with {start:?} {problem}")))?;
             }
         }
         Ok(())
@@ -142,6 +147,13 @@ pub fn key_entry(name: &str, key: &str) -> Result<String, &'static str> {
         .to_string()
         .trim_end()
         .to_owned())
+}
+
+/// The library's own error would quote the value, which may be a key.
+fn named_hashes<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    serde_json::from_value(serde_json::Value::deserialize(from)?).map_err(|_| {
+        serde::de::Error::custom("`keys` takes only entries such as name = \"sha256:HASH\"; write the tenant's other settings above [tenant.keys]")
+    })
 }
 
 fn check_key_name(name: &str) -> Result<(), &'static str> {

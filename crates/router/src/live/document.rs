@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::config::{Config, ConfigError, PoolConfig, QueueConfig, TenantConfig, read_template};
 pub use keys::Keys;
-pub use revoked::REVOKED_MAX;
+pub use revoked::Fingerprints;
 use stored::{FORMAT, decode, encode};
 
 const NO_NAME: &str = "is not a name; write 1 to 256 bytes, without control characters or spaces at an end";

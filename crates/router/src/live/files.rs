@@ -24,6 +24,9 @@ use fleet_file::Fleet;
 use roster::{Roster, Section};
 use saved::{Lists, Obstacles, OwnFile, Restart};
 
+/// Shortest `tenant_secret_file`. The tenants' names are no secret.
+const SECRET_BYTES_MIN: usize = 16;
+
 /// The tenants that a configuration and its files list at the moment. A file that a router would reject lists none.
 #[must_use]
 pub fn listed_tenants(config: &Config) -> Vec<TenantConfig> {
@@ -272,7 +275,12 @@ fn secret_of(reader: &mut FileReader, tenant: &TenantConfig, host: &Config) -> O
         )
     } else {
         let of_all = read_secret(reader, path.as_ref()).map_err(|problem| format!("{path}: {problem}"));
-        of_all.map(|of_all| secret_by_name(&of_all, &tenant.name))
+        of_all.and_then(|of_all| match of_all.len() {
+            ..SECRET_BYTES_MIN => Err(format!(
+                "{path}: is short enough to guess; write a secret from `openssl rand -hex 32`"
+            )),
+            _ => Ok(secret_by_name(&of_all, &tenant.name)),
+        })
     })
 }
 

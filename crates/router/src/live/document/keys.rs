@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cairn_net::security::{Secret, SecretFile};
 use serde::{Deserialize, Serialize};
 
-use super::revoked::{Revoked, fingerprint};
+use super::revoked::{Fingerprints, Revoked, fingerprint};
 use super::stored::{FORMAT, decode, encode};
 use crate::access::key_file;
 use crate::access::tenants::{KEYS_MAX, KeyHash, Tenant, derived_secret, hash};
@@ -119,11 +119,11 @@ impl Keys {
         Ok(next)
     }
 
-    /// Remembers the keys of the version `before` that no tenant has any longer.
-    pub fn remember_revoked(&mut self, before: &Self) {
+    /// Remembers the keys of the version `before`, and those that were valid `at_routers`, if no tenant has them any longer.
+    pub fn remember_revoked(&mut self, before: &Self, at_routers: &[u64]) {
         let valid = HashSet::<u64>::from_iter(self.fingerprints());
-        self.revoked
-            .add(before.fingerprints().filter(|key| !valid.contains(key)));
+        let earlier = before.fingerprints().chain(at_routers.iter().copied());
+        self.revoked.add(earlier.filter(|key| !valid.contains(key)));
     }
 
     /// Drops what only [`cairn_index::FeatureLevel::KEYS`] stores. Returns whether there was any.
@@ -155,11 +155,14 @@ impl Keys {
         }
     }
 
-    /// The fingerprints of the keys that were revoked last.
-    pub(crate) fn latest_revoked(&self, count: usize) -> Vec<u64> {
-        let mut latest = Vec::from_iter(self.revoked.iter().rev().take(count));
-        latest.reverse();
-        latest
+    /// Up to `count` valid keys, and as many of those that were revoked last.
+    pub(crate) fn some_fingerprints(&self, count: usize) -> Fingerprints {
+        let mut revoked = Vec::from_iter(self.revoked.iter().rev().take(count));
+        revoked.reverse();
+        Fingerprints {
+            revoked,
+            valid: self.fingerprints().take(count).collect(),
+        }
     }
 
     /// The keys for a rollback from the `present` tenants to the `restored` ones. They are the present keys, so a tenant that was

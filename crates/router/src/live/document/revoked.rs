@@ -7,7 +7,16 @@ use serde::{Deserialize, Serialize};
 use crate::access::tenants::KeyHash;
 
 /// Maximum number of revoked keys that are remembered. They take 1.6 MB of a version.
-pub const REVOKED_MAX: usize = 100_000;
+const REVOKED_MAX: usize = 100_000;
+
+/// What routers know of the keys of a version, by the first eight bytes of their hashes.
+#[derive(Clone, Default)]
+pub struct Fingerprints {
+    /// The oldest first.
+    pub revoked: Vec<u64>,
+    /// Those that admit a client.
+    pub valid: Vec<u64>,
+}
 
 /// The first eight bytes of each key's hash, the oldest first.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -103,7 +103,7 @@ fn refused_version_and_rollback_bring_no_key_back() {
 fn revoked_key_is_remembered_but_not_one_that_moves() {
     let (first, _) = next(&Keys::default(), &[("a", &[1, 2], false)]).unwrap();
     let (mut second, _) = next(&first, &[("b", &[2], false)]).unwrap();
-    second.remember_revoked(&first);
+    second.remember_revoked(&first, &[]);
     let stored = second.encode();
     assert!(first.encode().starts_with(br#"{"format":1,"#) && stored.starts_with(br#"{"format":2,"#));
 
@@ -117,7 +117,7 @@ fn revoked_key_is_remembered_but_not_one_that_moves() {
     assert!(stale.revived().is_empty());
 
     let mut backup = first;
-    backup.revoke(&second.latest_revoked(10));
+    backup.revoke(&second.some_fingerprints(10).revoked);
     assert_eq!(backup.count("a"), 1);
 }
 
@@ -142,10 +142,10 @@ fn invalid_sections_are_named() {
     for (text, field) in [
         (format!("{tenant}{tenant}"), "tenant[1].name"),
         ("[[tenant]]\nname = 'a'".into(), "tenant[0].api_key_file"),
-        (format!("{tenant}keys.ci = 'a-key-by-mistake'"), "tenant[0].keys.ci"),
+        (format!("{tenant}keys.ci = 'a-key-by-mistake'"), "tenant[0].keys"),
         (
             format!("{tenant}keys.ci = 'sha256:{}'", hex::encode(hash(b""))),
-            "tenant[0].keys.ci",
+            "tenant[0].keys",
         ),
         (format!("{tenant}keys.'a b' = ''"), "tenant[0].keys"),
         (tenant.replace("'a'", "'a '"), "tenant[0].name"),

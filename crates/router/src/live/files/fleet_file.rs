@@ -67,6 +67,14 @@ impl Fleet {
         host.check_further_pools(&config.pool)?;
         let mut pools = config.pool.iter().enumerate();
         (pools.try_for_each(|(i, pool)| check_files(i, pool))).map_err(|error| error.to_string())?;
+        let mut files = config
+            .tenant
+            .iter()
+            .flat_map(|tenant| [tenant.key_file(), tenant.secret_file.as_deref()])
+            .flatten();
+        if let Some(file) = files.find(|file| file.is_relative()) {
+            return Err(format!("{} is relative; write the whole path", file.display()));
+        }
         if host.training.enabled && !config.tenant.is_empty() {
             return Err("a trainer's router can't have tenants".into());
         }
@@ -84,14 +92,14 @@ impl Fleet {
 
     fn without_revoked(&self, text: &str) -> Self {
         let mut rest = self.clone();
-        if let Some(names) = Names::in_invalid(text.as_bytes()) {
-            rest.tenants.retain_mut(|tenant| names.keep_keys_of(tenant, |_| false));
-        }
+        let names = Names::in_invalid(text.as_bytes()).unwrap_or_default();
+        rest.tenants.retain_mut(|tenant| names.keep_keys_of(tenant, |_| false));
         rest
     }
 
     fn valid_part(text: &str, host: &Config) -> Self {
-        let begins_section = |line: &str| line.starts_with("[[") || (line.starts_with('[') && !line.contains('.'));
+        // Any other header may hide a part of its tenant's limits, so it makes that section invalid.
+        let begins_section = |line: &str| line.starts_with("[[") || line.starts_with("[queue]");
         let lines = Vec::from_iter(text.split_inclusive('\n'));
         let sections = lines.chunk_by(|_, next| !begins_section(next.trim_start()));
 

@@ -103,7 +103,9 @@ fn has_key(line: &str) -> bool {
 /// Whether an invalid text may be meant to have tenants.
 pub(super) fn may_have_tenants(text: &str) -> bool {
     let lines = code_lines(text.as_bytes());
-    lines.iter().any(|line| has_key(line) || line.contains("tenant"))
+    lines
+        .iter()
+        .any(|line| has_key(line) || line.trim_start_matches(['[', ' ']).starts_with("ten"))
 }
 
 /// The value of `tenants_file` in an invalid `content`, even if that key is misspelt.

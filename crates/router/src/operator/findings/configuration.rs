@@ -9,11 +9,13 @@ use serde_json::{Value, json};
 use super::list::{ERROR, Findings};
 use crate::access::rule::Clients;
 use crate::config::Follow;
+use crate::live::document::Fingerprints;
 use crate::operator::Operator;
 
 /// The router's state, for the index.
 pub(super) fn state(operator: &Operator) -> RouterState {
     let progress = operator.cluster.live.progress.lock().clone();
+    let keys = keys_for_index(operator);
     RouterState {
         host: operator.host.clone(),
         release: cairn_telemetry::RELEASE.to_owned(),
@@ -24,12 +26,13 @@ pub(super) fn state(operator: &Operator) -> RouterState {
         problem: progress.problem.unwrap_or_default(),
         is_stopping: operator.admission.is_draining(),
         is_training: operator.config.training.enabled,
-        revoked_keys: revoked_keys(operator),
+        revoked_keys: keys.revoked,
+        valid_keys: keys.valid,
     }
 }
 
-/// The latest revoked keys, unless the index is known to have them.
-fn revoked_keys(operator: &Operator) -> Vec<u64> {
+/// The router's keys, unless the index is known to have their version.
+fn keys_for_index(operator: &Operator) -> Fingerprints {
     let view = operator.cluster.view();
     let present = view
         .index()
@@ -37,9 +40,13 @@ fn revoked_keys(operator: &Operator) -> Vec<u64> {
         .configurations
         .present()
         .map(|(version, _)| version.stamp);
-    let (own, keys) = &*operator.cluster.live.revoked.lock();
+    let (own, keys) = &*operator.cluster.live.kept_keys.lock();
     let is_known = view.state() == ViewState::Current && !own.supersedes(present.unwrap_or_default());
-    if is_known { Vec::new() } else { keys.clone() }
+    if is_known {
+        Fingerprints::default()
+    } else {
+        keys.clone()
+    }
 }
 
 /// The same for operators' pages, with the digests.
@@ -99,16 +106,9 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
     } else if is_current && present.is_none() && live.tenants.clients() == Clients::Unknown && own == 0 {
         let problem = "the router follows the cluster, which has no configuration yet, so it answers with status 503";
         add(problem.into(), "run `cairn apply FILE`");
-    } else if is_current && is_restored {
+    } else if is_current && (is_restored || progress.stamp.supersedes(present.unwrap_or_default())) {
         add(
-            "the index has a backup's version, as after a restore, so routers that start answer with status 503".into(),
-            "run `cairn apply FILE` with the latest file",
-        );
-    } else if is_current && progress.stamp.supersedes(present.unwrap_or_default()) {
-        add(
-            format!(
-                "the index lacks the router's version {own}, as after a restore, so a new router may accept revoked keys"
-            ),
+            "the index may lack revocations, as after a restore, so new routers answer with status 503".into(),
             "run `cairn apply FILE` with the latest file",
         );
     }

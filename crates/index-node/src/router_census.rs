@@ -1,0 +1,66 @@
+//! When a node's list of routers can be trusted, and what follows from it.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use cairn_proto::v1::RoutersRequest;
+use tonic::Status;
+
+use crate::node::Node;
+use crate::peers::forwarded;
+
+/// A node has heard of all routers this long after its start.
+const ROUTERS_HEARD_AFTER: Duration = Duration::from_millis(3_500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Node {
+    /// Waits until all routers that reach the index have reported to this node.
+    pub(crate) async fn await_routers(&self) {
+        tokio::time::sleep_until((self.started + ROUTERS_HEARD_AFTER).into()).await;
+    }
+
+    /// Waits while a router has a later version than the index. The index has then lost revocations, as when its data directories are
+    /// replaced by older copies.
+    pub(crate) async fn await_version_of_routers(&self) {
+        let present_ms = || {
+            self.consensus.read(|state| {
+                let present = state.registry().configurations.present();
+                present.map(|(version, _)| version.stamp.at_ms)
+            })
+        };
+        if present_ms().is_some() {
+            self.await_routers().await;
+        }
+        while present_ms().is_some_and(|at_ms| self.loads.has_router_beyond(at_ms)) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn take_leaders_routers(&self) -> Result<(), Status> {
+        let leadership = self.current_leadership();
+        if !leadership.leads {
+            let (_, address) = leadership
+                .leader
+                .ok_or_else(|| Status::unavailable("no leader is known"))?;
+            let reply = self
+                .peers
+                .admin(&address)?
+                .routers(forwarded(RoutersRequest {}))
+                .await?;
+            self.loads.adopt_routers(reply.into_inner().routers);
+        }
+        Ok(())
+    }
+}
+
+/// Learns once which routers have come and gone while this node was down.
+pub(crate) async fn run(node: Weak<Node>) {
+    while let Some(node) = node.upgrade().filter(|node| !node.stopping.is_cancelled()) {
+        let taken = node.stopping.run_until_cancelled(node.take_leaders_routers()).await;
+        if taken.is_none_or(|taken| taken.is_ok()) {
+            break;
+        }
+        drop(node);
+        tokio::time::sleep(RETRY_INTERVAL * 10).await;
+    }
+}
