@@ -388,7 +388,9 @@ async fn find(
     if !facts.revision.name.is_empty() {
         let post = |path, body| http.serves(path, body);
         let (settings, model) = (&mut facts.settings, &facts.models[0]);
-        settings.test_connector(&http, model, before.as_ref(), post).await;
+        settings
+            .test_connector(&http, (facts.engine_type, model), before.as_ref(), post)
+            .await;
     }
     let advertised = advertiser.reachable_url(config).await?;
     Ok(Found {

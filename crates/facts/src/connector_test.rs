@@ -57,7 +57,7 @@ impl Settings {
     pub async fn test_connector<A: Api, Served: Future<Output = bool>>(
         &mut self,
         api: &A,
-        model: &str,
+        (engine_type, model): (EngineType, &str),
         before: Option<&Self>,
         post: impl Fn(&'static str, String) -> Served,
     ) {
@@ -75,7 +75,7 @@ impl Settings {
             if !post(path, format!(r#"{{"model":{},{members}}}"#, json!(model))).await {
                 continue;
             }
-            let page = EngineMetrics::read(api, EngineType::Vllm).await.ok().flatten();
+            let page = EngineMetrics::read(api, engine_type).await.ok().flatten();
             let shown = page.as_ref().map(AnyConnector::of);
             *found = shown
                 .filter(|shown| *shown != AnyConnector::Untested)

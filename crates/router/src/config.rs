@@ -6,7 +6,7 @@ pub(crate) mod for_training;
 mod picker;
 mod pool;
 mod queue;
-mod tenant;
+pub(crate) mod tenant;
 mod training;
 pub(crate) mod validate;
 pub(crate) mod warnings;

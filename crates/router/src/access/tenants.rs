@@ -8,18 +8,13 @@ use arc_swap::ArcSwap;
 use cairn_net::security::Secret;
 use hmac::{Hmac, KeyInit, Mac};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
+use sha2::Sha256;
 
 use super::rule::{Access, Clients};
 use crate::config::TenantConfig;
+use crate::config::tenant::{KeyHash, hash};
 use crate::error::ApiError;
 use crate::headers::sent_keys;
-
-/// Maximum number of API keys of a tenant. A rotation needs two.
-pub(crate) const KEYS_MAX: usize = 8;
-
-/// SHA-256 of an API key.
-pub(crate) type KeyHash = [u8; 32];
 
 /// A tenant with at least one valid key.
 #[derive(Clone)]
@@ -218,10 +213,6 @@ fn unknown() -> ApiError {
     let message = "this router follows the cluster's configuration, and has none yet; retry. If this lasts, an operator must run \
                    `cairn apply`, or `cairn doctor`";
     ApiError::unavailable("no_configuration", message)
-}
-
-pub(crate) fn hash(key: &[u8]) -> KeyHash {
-    Sha256::digest(key).into()
 }
 
 /// The secret of a tenant without a `secret_file`, from its first key.

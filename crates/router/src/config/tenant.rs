@@ -6,16 +6,21 @@ use std::path::PathBuf;
 use cairn_telemetry::ConfigWarning;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::{ConfigError, one};
-use crate::access::tenants::{KEYS_MAX, KeyHash, hash};
 
+/// Maximum number of API keys of a tenant. A rotation needs two.
+pub(crate) const KEYS_MAX: usize = 8;
 /// The start of a hash under `keys`.
 const SCHEME: &str = "sha256:";
 /// A key without a name is called after this many bytes of its hash. That is too few to confirm a guessed key.
 const NAMING_BYTES: usize = 3;
 /// An error has only this much of a key's name.
 const NAME_CHARS_SHOWN: usize = 8;
+
+/// SHA-256 of an API key.
+pub(crate) type KeyHash = [u8; 32];
 
 /// A tenant under `[[tenant]]`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -134,6 +139,10 @@ impl TenantConfig {
             .into_iter()
             .chain(has_no_name.then(|| ConfigWarning::new("tenant.name", problem, "write a name")))
     }
+}
+
+pub(crate) fn hash(key: &[u8]) -> KeyHash {
+    Sha256::digest(key).into()
 }
 
 /// The line for a key under `[tenant.keys]`.

@@ -133,7 +133,9 @@ async fn measure_caches(engine: &Engine, upstream: &Upstream, settings: &mut Set
             let sent = send(upstream, EngineRequest::own(engine, path, body.into()), TIMEOUT).await;
             sent.is_ok_and(|(status, _)| status.is_success())
         };
-        settings.test_connector(&api, model, before.as_deref(), post).await;
+        settings
+            .test_connector(&api, (engine.engine_type(), model), before.as_deref(), post)
+            .await;
     }
 }
 

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::access::rule::Clients;
-use crate::access::tenants::{Tenant, hash};
+use crate::access::tenants::Tenant;
+use crate::config::tenant::hash;
 use crate::config::{Config, PoolConfig, QueueConfig, TenantConfig};
 
 /// One digest for each kind of section.

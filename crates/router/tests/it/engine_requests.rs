@@ -97,6 +97,9 @@ fn show(seen: &Seen, prompt: &str) -> String {
     for value in RANDOM.iter().filter_map(|name| members.get(name)) {
         body = body.replace(&value.to_string(), "RANDOM");
     }
+    if let Some(at) = body.find("-run") {
+        body.replace_range(at + "-run".len()..at + "-run".len() + 16, "RANDOM");
+    }
     format!("{} {}\n    {body}", seen.target, headers.join(" "))
 }
 

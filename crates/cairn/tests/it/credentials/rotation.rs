@@ -104,6 +104,7 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
 
     let hosts: Vec<&Host> = nodes.iter().chain([&agents, &routers]).collect();
     for (step, ages) in [&["old", "new"][..], &["new", "old"], &["new"]].into_iter().enumerate() {
+        assert_eq!(disconnections(), before, "the agent or the router lost its index node");
         operators.write_tokens(ages);
         for (process, host) in processes.iter().zip(&hosts) {
             host.write_tokens(ages);
@@ -130,7 +131,11 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
             replied && load.succeeded() > requests + 10
         });
     }
-    assert_eq!(disconnections(), before, "the agent or the router lost its index node");
+    // The streams that the old tokens have opened end with them, and are opened again.
+    eventually_blocking("both have connected again, once", || {
+        disconnections() == (before.0 + 1.0, before.1 + 1.0)
+            && metric(&get(&agent_metrics).1, "cairn_agent_exact") > 0.0
+    });
     let summary = load.stop();
     assert!(summary.failures.is_empty() && summary.retried == 0, "{summary:?}");
     let terms = operator.stop();

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::revoked::{Fingerprints, Revoked, fingerprint};
 use super::stored::{FORMAT, decode, encode};
 use crate::access::key_file;
-use crate::access::tenants::{KEYS_MAX, KeyHash, Tenant, derived_secret, hash};
+use crate::access::tenants::{Tenant, derived_secret};
 use crate::config::TenantConfig;
+use crate::config::tenant::{KEYS_MAX, KeyHash, hash};
 
 /// The format of a document with revoked keys. It needs [`cairn_index::FeatureLevel::KEYS`].
 const WITH_REVOKED: u32 = 2;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::tenants::KeyHash;
+use crate::config::tenant::KeyHash;
 
 /// Maximum number of revoked keys that are remembered. They take 1.6 MB of a version.
 const REVOKED_MAX: usize = 100_000;

@@ -3,7 +3,8 @@
 use cairn_testkit::damage;
 
 use super::*;
-use crate::access::tenants::{derived_secret, hash};
+use crate::access::tenants::derived_secret;
+use crate::config::tenant::hash;
 
 fn key(number: u8) -> String {
     format!("4f9c2b7a1d3e5f60a8b1c7d2e9f305{number:02}")

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use cairn_net::security::{FileContent, Secret, SecretFile};
 use cairn_telemetry::ConfigWarning;
 
-use crate::access::tenants::{KEYS_MAX, KeyHash, Tenant, derived_secret, hash};
+use crate::access::tenants::{Tenant, derived_secret};
 use crate::config::TenantConfig;
+use crate::config::tenant::{KEYS_MAX, KeyHash, hash};
 
 /// A tenant's section, and the content of the files named there.
 #[derive(Clone, PartialEq)]

@@ -1,7 +1,8 @@
 //! Edits the files of a router's tenants.
 
 use super::*;
-use crate::access::tenants::{KEYS_MAX, Tenants};
+use crate::access::tenants::Tenants;
+use crate::config::tenant::KEYS_MAX;
 use crate::error::ApiError;
 use crate::headers::API_KEY;
 
