@@ -58,7 +58,6 @@ class CachingEngine(MockEngine):
         self.info: dict[str, object] = {}
         self.uses: list[Use] = []
         self.is_down = False
-        self.unanswered: set[str] = set()
         self._begin()
         self.routes |= {COMPLETIONS: self._compute, UNSALTED: self._compute}
         if family == "vllm":
@@ -86,7 +85,6 @@ class CachingEngine(MockEngine):
 
     def intercept(self, request: Request) -> Reply | None:
         if self.is_down:
-            self.unanswered.add(request.path)
             return CUT
         self.prompts += request.path == COMPLETIONS
         return None

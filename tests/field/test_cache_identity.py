@@ -74,15 +74,19 @@ def test_unnamed_weights_share_blocks_only_within_a_run(today, family, has_agent
 @pytest.mark.parametrize(("family", "has_agent"), [("vllm", True), ("vllm", False), ("sglang", True)])
 def test_all_routers_have_one_salt_for_a_run(today, family, has_agent):
     engine, index = CachingEngine(family, {}), today.index()
-    if has_agent:
-        today.agent(index, [{"url": engine.url, **OFF}])
+    agent = today.agent(index, [{"url": engine.url, **OFF}]) if has_agent else None
     routers = [today.router_of(index, [engine]) if has_agent else today.router([engine]) for _ in range(2)]
-    for _ in range(2):
-        wait_until("the routers agree", lambda: len({use(router, [engine]).salt for router in routers}) == 1)
-        # A real engine takes longer to start than the agent to notice.
-        engine.is_down, engine.unanswered = True, set()
-        wait_until("the agent has asked", lambda: not has_agent or "/metrics" in engine.unanswered)
-        engine.restart(routers)
+
+    def common_salt():
+        found = {use(router, [engine]).salt for router in routers}
+        return len(found) == 1 and found.pop()
+
+    before = wait_until("the routers agree", common_salt)
+    # A real engine takes longer to start than the agent to notice.
+    engine.is_down = True
+    wait_until("the agent has noticed", lambda: not agent or "engine is down" in agent.text())
+    engine.restart(routers)
+    assert wait_until("the routers agree again", common_salt) != before
 
 
 def test_run_changes_while_the_agent_is_down(today):

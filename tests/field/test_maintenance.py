@@ -1,6 +1,7 @@
 """An operator drains engines and hosts, upgrades processes, and reads what others have changed."""
 
 import json
+import re
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -142,26 +143,16 @@ def test_status_says_that_a_fleet_without_configuration_does_not_serve(today):
     assert headline.startswith("The fleet isn't serving") and "cairn apply" in headline
 
 
-def test_mixed_cluster_shows_what_holds_lasting_drains_back(today, released):
+def test_mixed_cluster_shows_what_holds_the_level_back(today, released):
     index, engine = today.index(), today.engine()
     agent_on(released, index, "gpu-1", [engine])
     router = released.router_of(index, [engine])
     wait_until("the router has reported", lambda: status(today, index)["routers"])
     text = done(today, index, "status")
-    assert f"{version()} on 1 index node; not reported by 1 router, 1 agent" in line_with(text, "releases:")
+    assert re.search(rf"{version()} on 1 index node; [\d.]+ on 1 router", line_with(text, "releases:"))
     assert router.url in line_with(text, "feature level")
     drained = cairn(today, index, "drain", "--host", "gpu-1")
-    assert drained.returncode == 0 and "forgets this drain" in drained.stderr, drained
-
-
-def test_drain_of_a_host_fails_at_an_index_that_changes_one_engine(today, released):
-    index, engines = released.index(), [today.engine(), today.engine()]
-    agent_on(today, index, "gpu-1", engines)
-    wait_until("the index knows the engines", lambda: len(status(today, index)["workers"]) == 2)
-    first, second = sorted(engine.url for engine in engines)
-    result = cairn(today, index, "drain", "--host", "127.0.0.1")
-    assert result.returncode == 1 and f"has changed {first}, but not {second}" in result.stderr, result
-    assert draining(today, index) == {first}
+    assert drained.returncode == 0 and "forgets this drain" not in drained.stderr, drained
 
 
 def test_each_change_has_one_entry_and_one_log_line(today):

@@ -67,7 +67,7 @@ fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
 
 fn list(args: &HistoryArgs) -> anyhow::Result<()> {
     let index = args.access.through_elections();
-    let call = index.call_of_level_3(|mut admin| async move { admin.history(HistoryRequest {}).await });
+    let call = index.call(|mut admin| async move { admin.history(HistoryRequest {}).await });
     let changes = block_on(call)?.changes;
     if args.json {
         let one = |change: &Change| {

@@ -18,7 +18,6 @@ use cairn_cli::output;
 use cairn_net::security::{AuthChannel, Caller, Credentials};
 use cairn_net::{cause_of, is_from_http_server};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
-use cairn_proto::v1::MembersRequest;
 use cairn_proto::v1::admin_client::AdminClient;
 use clap::Args;
 use tokio::net::TcpStream;
@@ -68,48 +67,6 @@ impl IndexAccess {
     {
         self.call_on(|channel| request(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)))
             .await
-    }
-
-    /// Like [`IndexAccess::call`], for a call that earlier releases lack. Its error names the nodes that need an upgrade.
-    pub async fn call_of_level_3<T, F>(&self, request: impl Fn(AdminClient<AuthChannel>) -> F) -> anyhow::Result<T>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let attempt = self.call(|admin| {
-            let call = request(admin);
-            async move {
-                match call.await {
-                    Err(status) if status.code() == tonic::Code::Unimplemented && !is_from_http_server(&status) => {
-                        Ok(tonic::Response::new(None))
-                    }
-                    result => result.map(|reply| reply.map(Some)),
-                }
-            }
-        });
-        if let Some(reply) = attempt.await? {
-            return Ok(reply);
-        }
-
-        // A node of an earlier release drops the releases of the others, so each node is asked for its own.
-        let members = self.call(|mut admin| async move { admin.members(MembersRequest {}).await });
-        let mut names = Vec::new();
-        for member in members.await?.members {
-            let own = Self {
-                index: vec![member.address.clone()],
-                found: Arc::default(),
-                ..self.clone()
-            };
-            let listed = own
-                .call(|mut admin| async move { admin.members(MembersRequest {}).await })
-                .await;
-            if !listed.is_ok_and(|listed| listed.members.iter().any(|one| !one.release.is_empty())) {
-                names.push(format!("node {} at {}", member.id, member.address));
-            }
-        }
-        bail!(
-            "this needs feature level 3, which index nodes of an earlier release hold back; upgrade {} and all routers, and retry",
-            names.join(", ")
-        )
     }
 
     /// Like [`IndexAccess::call`], for any service.

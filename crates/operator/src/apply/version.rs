@@ -63,7 +63,7 @@ impl Stored {
     /// The number 0 stands for the present version. Only that has keys.
     pub(crate) async fn fetch(index: &IndexAccess, version: u64) -> anyhow::Result<Self> {
         let request = ConfigurationRequest { version };
-        let reply = (index.call_of_level_3(|mut admin| async move { admin.configuration(request).await })).await?;
+        let reply = (index.call(|mut admin| async move { admin.configuration(request).await })).await?;
         let mut content = Content::default();
         if let Some(found) = &reply.version {
             let unreadable = |problem| anyhow!("cannot read version {}: {problem}", found.number);

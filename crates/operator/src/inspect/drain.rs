@@ -85,7 +85,7 @@ async fn drain(args: &DrainArgs) -> anyhow::Result<()> {
         )?;
     }
 
-    let reply = change(args, &target, &before).await?;
+    let reply = change(args, &target).await?;
     if !args.undo && !reply.lasts {
         output::note(
             "warning: until the cluster's feature level has risen, the index forgets this drain with its worker, as after a \
@@ -110,7 +110,7 @@ async fn status(index: &IndexAccess) -> anyhow::Result<StatusReply> {
 }
 
 /// Starts or ends the drains, as one change.
-async fn change(args: &DrainArgs, target: &Target, before: &StatusReply) -> anyhow::Result<DrainReply> {
+async fn change(args: &DrainArgs, target: &Target) -> anyhow::Result<DrainReply> {
     let (first, more) = target.engines.split_first().context("no engine is named")?;
     let request = DrainRequest {
         engine_url: first.clone(),
@@ -124,25 +124,7 @@ async fn change(args: &DrainArgs, target: &Target, before: &StatusReply) -> anyh
         let request = args.author.request(request.clone());
         async move { admin.drain(request).await }
     });
-    let reply = call.await?;
-
-    // A node of release 0.10.0 ignores `more_engines`.
-    let is_left_out = |url: &&String| {
-        let mut ranks = before
-            .workers
-            .iter()
-            .filter(|worker| worker.engine_url == **url)
-            .peekable();
-        ranks.peek().is_some() && !ranks.any(|worker| reply.workers.contains(&worker.worker))
-    };
-    let left_out = Vec::from_iter(more.iter().filter(is_left_out).map(String::as_str));
-    ensure!(
-        left_out.is_empty(),
-        "the index has changed {first}, but not {}, because an index node runs a release without --host; upgrade the index \
-         nodes, or run `cairn drain` for each engine",
-        left_out.join(", ")
-    );
-    Ok(reply)
+    call.await
 }
 
 /// Checks at the end of a wait that the engines may still stop. Another drain or a failure may have come in between.

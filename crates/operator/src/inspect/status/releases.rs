@@ -39,7 +39,7 @@ pub(super) fn line(status: &StatusReply) -> String {
         let roles = roles.filter(|(count, _)| *count > 0);
         let processes = Vec::from_iter(roles.map(|(count, role)| counted(count, role))).join(", ");
         match release {
-            "" => format!("not reported by {processes} (down, or of 0.10.0)"),
+            "" => format!("not reported by {processes}"),
             release => format!("{release} on {processes}"),
         }
     };
@@ -90,8 +90,7 @@ mod tests {
         };
         assert_eq!(
             line(&status),
-            "releases: 1.1.0 on 1 router; 1.0.0 on 2 index nodes, 1 agent; not reported by 1 index node, 1 router, 1 agent \
-             (down, or of 0.10.0)"
+            "releases: 1.1.0 on 1 router; 1.0.0 on 2 index nodes, 1 agent; not reported by 1 index node, 1 router, 1 agent"
         );
         status.routers.clear();
         status.leader = 3;
