@@ -147,7 +147,7 @@ def test_mixed_cluster_shows_what_holds_the_level_back(today, released):
     index, engine = today.index(), today.engine()
     agent_on(released, index, "gpu-1", [engine])
     router = released.router_of(index, [engine])
-    wait_until("the router has reported", lambda: status(today, index)["routers"])
+    wait_until("the router has reported", lambda: router.url in str(status(today, index)["routers"]))
     text = done(today, index, "status")
     assert re.search(rf"{version()} on 1 index node; [\d.]+ on 1 router", line_with(text, "releases:"))
     assert router.url in line_with(text, "feature level")

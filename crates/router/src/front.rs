@@ -8,7 +8,7 @@ pub(crate) mod http2_request;
 pub(crate) mod listener;
 pub(crate) mod long_wait;
 pub(crate) mod models;
-mod models_of_engines;
+pub(crate) mod models_of_engines;
 pub(crate) mod origin_form;
 pub(crate) mod read_buffer;
 mod reset;

@@ -1,6 +1,7 @@
 //! A pool: the workers that serve one model, and what they have in common.
 
 mod caches;
+mod describe_caches;
 mod loaded_version;
 mod revisions;
 mod worker;
@@ -146,7 +147,7 @@ impl Pool {
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
         revisions::assign(&mut self.workers, !self.stores.is_empty());
-        caches::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
+        describe_caches::assign(&self.name, &mut self.workers, &self.stores, &self.directories);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);

@@ -9,7 +9,7 @@ pub(crate) mod own_names;
 pub(crate) mod parse;
 pub(crate) mod permission;
 mod prompts;
-mod ranking;
+pub(crate) mod ranking;
 pub(crate) mod read;
 pub(crate) mod routing_request;
 pub(crate) mod salt_need;

@@ -1,10 +1,6 @@
 //! The description of a worker's caches. Everything that keeps KV blocks apart asks it (ADR 49).
 
-mod describe;
-
 use cairn_facts::{SaltSupport, SaltedPaths};
-
-pub(super) use describe::assign;
 
 /// What decides the bytes of a worker's blocks, where the blocks can go, and where the worker obeys `cache_salt`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use cairn_facts::{CacheFacts, EngineKind, SaltSupport, SaltedPaths, dialect};
 use cairn_index::{Caching, EngineType, Revision, Role, WorkerId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{Caches, Doubt, Keeping, PerRun};
+use super::caches::{Caches, Doubt, Keeping, PerRun};
+use super::worker::Worker;
 use crate::fleet::directories::Directories;
 use crate::fleet::engines::Health;
-use crate::fleet::pool::Worker;
 use crate::fleet::stores::Store;
 
 /// The id of a store that only a setting names. All engines of a pool with that setting share it.
@@ -47,7 +47,7 @@ struct Site<'a> {
 }
 
 /// Sets [`Worker::caches`] for the workers of `pool`.
-pub(in crate::fleet::pool) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], directories: &Directories) {
+pub(super) fn assign(pool: &str, workers: &mut [Worker], stores: &[Store], directories: &Directories) {
     let mut site = Site {
         pool,
         stores,
