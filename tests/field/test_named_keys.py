@@ -131,7 +131,7 @@ def test_hashes_need_a_secret_at_a_router_that_follows_its_file(today):
     ],
 )
 def test_check_reads_the_charts_values(today, text, fault):
-    file = today.folder / "values.yaml"
+    file = today.folder / "Values.YAML"
     file.write_text(text.replace("\n", "\r\n"), "utf-8-sig")
     done = subprocess.run([today.program, "config", "check", file], capture_output=True, text=True, check=False)
     assert done.returncode == int(bool(fault)) and (fault or "") in done.stderr, done

@@ -30,7 +30,10 @@ pub fn check(args: CheckArgs, dir: &Path, as_json: bool) -> anyhow::Result<()> {
     let mut invalid = Vec::new();
     for file in &files {
         let name = file.display().to_string();
-        let (kind, checked) = if file.extension().is_some_and(|end| end == "yaml" || end == "yml") {
+        let (kind, checked) = if file
+            .extension()
+            .is_some_and(|end| end.eq_ignore_ascii_case("yaml") || end.eq_ignore_ascii_case("yml"))
+        {
             ("values", cairn_roles::check_chart_values(file).map(|()| Vec::new()))
         } else {
             let kind = FileKind::of_name(file).unwrap_or(args.kind);
