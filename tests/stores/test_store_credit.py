@@ -30,9 +30,10 @@ def store(start, tmp_path_factory: pytest.TempPathFactory) -> Store:
 
 @pytest.fixture(scope="module")
 def units(store: Store, start, tmp_path_factory: pytest.TempPathFactory) -> list[Unit]:
-    """Only the second engine has a CPU cache of its own."""
+    """The last two engines have a CPU cache of their own. Its connector prefers a layout, so they share no blocks with the first two."""
     folder, model = tmp_path_factory.mktemp("engines"), VLLM_DIR / "model"
-    engines = [start(mooncake_recipes.vllm("both", f"cpu-{size}", model, folder, GPU_TOKENS, size)) for size in (0, CPU_TOKENS)]
+    sizes = enumerate((0, 0, CPU_TOKENS, CPU_TOKENS))
+    engines = [start(mooncake_recipes.vllm("both", f"engine-{at}", model, folder, GPU_TOKENS, size)) for at, size in sizes]
     for engine in engines:
         engine.wait()
     return [Unit("v1", {"both": engine}) for engine in engines]
@@ -54,13 +55,13 @@ def push_out(unit: Unit, prompts: int = 3) -> None:
 def wait_for(fleet: Fleet, prompt: list[int], expected: dict[Unit, Credit]) -> None:
     fleet.use_only(*expected)
     by_url = {unit.reader.url: credit for unit, credit in expected.items()}
-    wait_until(f"the credits are {by_url}", lambda: fleet.credits("legal", prompt) == by_url, seconds=20)
+    wait_until(f"the credits are {by_url}", lambda: by_url.items() <= fleet.credits("legal", prompt).items(), seconds=20)
 
 
-def test_write_is_credited_to_all_engines_and_one_tenant(fleet: Fleet, units: list[Unit]) -> None:
-    (plain, other), prompt = units, new_prompt()
+def test_write_is_credited_to_the_engines_of_its_layout_and_one_tenant(fleet: Fleet, units: list[Unit]) -> None:
+    (plain, other, cached, _), prompt = units, new_prompt()
     fleet.write_at(plain, "legal", prompt)
-    wait_for(fleet, prompt, {plain: Credit(gpu=BLOCK_TOKENS), other: IN_STORE})
+    wait_for(fleet, prompt, {plain: Credit(gpu=BLOCK_TOKENS), other: IN_STORE, cached: Credit()})
     assert set(fleet.credits("medical", prompt).values()) == {Credit()}
 
 
@@ -70,20 +71,20 @@ def test_lost_blocks_keep_their_credit_once_written_again(fleet: Fleet, store: S
     push_out(plain)
     store.empty()
     # The router can't know of the loss, so the miss is a surprise.
-    wait_for(fleet, prompt, dict.fromkeys(units, IN_STORE))
+    wait_for(fleet, prompt, dict.fromkeys(units[:2], IN_STORE))
     fleet.write_at(plain, "legal", prompt)
     push_out(plain)
-    wait_for(fleet, prompt, dict.fromkeys(units, IN_STORE))
+    wait_for(fleet, prompt, dict.fromkeys(units[:2], IN_STORE))
     assert fleet.ask_at(plain, "legal", prompt).cached_tokens == BLOCK_TOKENS
 
 
 def test_own_cpu_cache_is_credited_only_to_its_engine(fleet: Fleet, store: Store, units: list[Unit]) -> None:
-    (plain, cached), prompt = units, new_prompt()
+    (other, cached), prompt = units[2:], new_prompt()
     fleet.write_at(cached, "legal", prompt)
     store.empty()
     push_out(cached)
-    wait_for(fleet, prompt, {plain: Credit(), cached: Credit(cpu=BLOCK_TOKENS)})
-    assert fleet.ask_at(plain, "legal", prompt).cached_tokens == 0
+    wait_for(fleet, prompt, {other: Credit(), cached: Credit(cpu=BLOCK_TOKENS)})
+    assert fleet.ask_at(other, "legal", prompt).cached_tokens == 0
     assert fleet.ask_at(cached, "legal", prompt).cached_tokens == BLOCK_TOKENS
 
 
@@ -92,6 +93,6 @@ def test_credit_ends_after_a_multiple_of_the_gpu_cache(fleet: Fleet, units: list
     fleet.write_at(plain, "legal", prompt)
     prompts_max = TIER_PER_GPU * GPU_TOKENS // BLOCK_TOKENS
     push_out(plain, prompts_max - 5)
-    wait_for(fleet, prompt, dict.fromkeys(units, IN_STORE))
+    wait_for(fleet, prompt, dict.fromkeys(units[:2], IN_STORE))
     push_out(plain, 10)
-    wait_for(fleet, prompt, dict.fromkeys(units, Credit()))
+    wait_for(fleet, prompt, dict.fromkeys(units[:2], Credit()))
