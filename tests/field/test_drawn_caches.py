@@ -11,7 +11,7 @@ from roles import toml
 from testkit import wait_until
 
 SEEDS = range(*map(int, os.environ.get("CAIRN_DRAWN_CACHES", "0:16").split(":")))
-PROMPTS = "ab"
+PROMPTS = "aba"
 CHANGES = 5
 
 
@@ -98,6 +98,9 @@ class Fleet:
         is_renewed = self.draw.random() < 0.7 and (self.has_agent or not self.is_named)
         is_renamed = is_renewed and self.is_named
         if is_renamed:
+            # Routers know of a restart only if they find the engine down.
+            engine.is_down = True
+            wait_until("the routers find the engine down", lambda: not any(router.reaches([engine]) for router in self.routers))
             self.agents[engine].stop()
         engine.restart([] if is_renamed else self.routers, weights=self.new("w") if is_renewed else engine.weights, layout=self.layout())
         if is_renamed:
