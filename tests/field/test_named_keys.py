@@ -128,6 +128,13 @@ def test_hashes_need_a_secret_at_a_router_that_follows_its_file(today):
         ("router: {config: \"policy = 'fastest'\"}\n", "router.config"),
         ("tier:\n  config: memory = 1\n", "tier.config"),
         ("router: [\n", "is invalid"),
+        ("router:\n  fleet:\n    queue: {target_ttft_ms: 5000}\n", "router.fleet must be TOML as text"),
+        ("agent: {config: [a]}\n", "agent.config must be TOML as text"),
+        ("router:\n  config:\n", None),
+        ("router: {config: {of: another chart}}\ncairn:\n  router: {config: access_log = true}\n", None),
+        ("shared: &a {config: acess_log = true}\nrouter: *a\n", "access_log"),
+        pytest.param("a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(20)), "more than 64 MiB", id="aliases"),
+        pytest.param("- " * 100_000, "more than 100 deep", id="nesting"),
     ],
 )
 def test_check_reads_the_charts_values(today, text, fault):
