@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_index::{
-    BatchOutcome, Command, DegradedReason, Incarnation, LeaseState, Reply, Seq, SourceId, SyncState, WorkerId,
+    BatchOutcome, Command, DegradedReason, Incarnation, IndexState, LeaseState, Reply, Seq, SourceId, SyncState,
+    WorkerId,
 };
 
 use crate::agents::{engine_url, registered};
@@ -61,6 +62,18 @@ pub(crate) struct CheckState {
     committed: BTreeMap<(SourceId, Incarnation), Seq>,
     /// Last applied index of each router's view, by router and generation.
     views: BTreeMap<(usize, u64), u64>,
+}
+
+impl CheckState {
+    /// Forgets what a restore has undone.
+    pub(crate) fn return_to(&mut self, backup: &IndexState) {
+        let sources = backup.registry().sources.iter();
+        self.committed = sources
+            .map(|(id, source)| ((*id, source.incarnation), source.seq))
+            .collect();
+        self.acked.clear();
+        self.views.clear();
+    }
 }
 
 impl Simulation {

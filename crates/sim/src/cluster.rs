@@ -13,8 +13,9 @@ use cairn_index::{
 };
 use cairn_ingest::HolderAudit;
 
+use crate::following::Notes;
 use crate::model::{Event, FromAgent, Generation, RemovedWorker, ToAgent, ToNode};
-use crate::plan::Bug;
+use crate::plan::{Bug, Plan};
 use crate::simulation::{Link, POOL, SEED, Simulation};
 
 /// Time for which the leader collects batches into one entry, in microseconds.
@@ -70,10 +71,12 @@ pub(crate) struct Cluster {
     pub(crate) last_renewal: BTreeMap<SourceId, u64>,
     /// Sources with an uncommitted lease command. Prevents duplicate proposals.
     pub(crate) pending_leases: BTreeMap<SourceId, bool>,
+    /// The last report of each router that hasn't left.
+    pub(crate) notes: Vec<Option<Notes>>,
 }
 
 impl Cluster {
-    pub(crate) fn new(nodes: usize) -> Self {
+    pub(crate) fn new(plan: &Plan) -> Self {
         let node = || Node {
             generation: Generation(1),
             up: true,
@@ -84,7 +87,7 @@ impl Cluster {
             quorum_at: 0,
         };
         Self {
-            nodes: (0..nodes).map(|_| node()).collect(),
+            nodes: (0..plan.nodes).map(|_| node()).collect(),
             log: Vec::new(),
             digests: Vec::new(),
             reference: IndexState::new(),
@@ -96,6 +99,7 @@ impl Cluster {
             flushing: false,
             last_renewal: BTreeMap::new(),
             pending_leases: BTreeMap::new(),
+            notes: vec![None; plan.routers],
         }
     }
 

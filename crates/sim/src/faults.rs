@@ -176,6 +176,9 @@ impl Simulation {
         if !self.routers[router].up {
             return;
         }
+        if self.operators.rng.happens(50) {
+            self.leave(router);
+        }
         self.router_crash(router);
         let (generation, span) = (self.routers[router].generation, self.rng.range(20_000, 1_000_000));
         self.after(span, Event::RouterRevive { router, generation });

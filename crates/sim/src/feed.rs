@@ -72,7 +72,8 @@ impl Simulation {
         }
         for router in 0..self.routers.len() {
             if self.routers[router].up && self.routers[router].subscribed_to == Some(node) {
-                if has_quorum {
+                self.send_notes(router);
+                if has_quorum && !self.index_lacks_version() {
                     self.routers[router]
                         .caught_up_at
                         .get_or_insert(self.cluster.log.len() as u64);

@@ -221,6 +221,8 @@ pub(crate) enum Event {
         term: u64,
         commands: VecDeque<Command>,
     },
+    /// An operator restores a backup of the index.
+    Restore,
     Undrain {
         worker: WorkerId,
     },

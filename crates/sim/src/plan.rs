@@ -43,11 +43,19 @@ pub enum Bug {
     ClocksTrusted,
     /// Routers that start take the version of any node that has a quorum (INV-20).
     LaggingNodeTrusted,
+    /// Routers that start take the version of a backup (INV-20).
+    BackupTrusted,
+    /// An apply after a restore ignores the revocations that routers know (INV-20).
+    RoutersKeysIgnored,
+    /// A router that has stopped in order starts without the index (INV-20).
+    StoppedRouterStartsAlone,
+    /// An apply succeeds without a router that has long been silent (INV-20).
+    SilentRouterForgotten,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 23] = [
         Self::NodeSkipsCommand,
         Self::ViewSkipsEntry,
         Self::SnapshotClaimsMore,
@@ -67,6 +75,10 @@ impl Bug {
         Self::AnyVersionTaken,
         Self::ClocksTrusted,
         Self::LaggingNodeTrusted,
+        Self::BackupTrusted,
+        Self::RoutersKeysIgnored,
+        Self::StoppedRouterStartsAlone,
+        Self::SilentRouterForgotten,
     ];
 }
 
@@ -122,6 +134,8 @@ pub struct Plan {
     pub has_poison: bool,
     /// Mean interval between applies of a configuration, in milliseconds. 0: none, and the feature level stays the first.
     pub apply_every_ms: u64,
+    /// How often an operator tries to restore a backup. It needs applies.
+    pub restores: u32,
     /// The bug to inject, if any.
     pub bug: Option<Bug>,
     /// Whether the trace keeps a line per event.
@@ -163,6 +177,7 @@ impl Plan {
             has_poison,
             apply_every_ms: [40, 200, 800][rng.index(3)],
             link_bytes_per_s: rng.happens(30).then(|| rng.range(20_000, 200_000)),
+            restores: [0, 0, 1, 3][rng.index(4)],
             bug: None,
             keep_trace: false,
         }

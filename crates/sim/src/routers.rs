@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cairn_fleet::Report;
-use cairn_index::{IndexState, LogIndex, Stamp, WorkerId, codec};
+use cairn_index::{IndexState, LogIndex, WorkerId, codec};
 use cairn_routing::{Micros, RouterFrame, Setting, Status, ViewState, WATCH_INTERVAL, WorkerEvent, WorkerFacts};
 
 use crate::agents::engine_url;
+use crate::following::Disk;
 use crate::model::{Event, FeedFrame, Generation};
 use crate::plan::{Bug, Plan};
 use crate::simulation::Simulation;
@@ -25,10 +26,15 @@ pub(crate) struct RouterProcess {
     pub(crate) generation: Generation,
     pub(crate) up: bool,
     pub(crate) view: IndexState,
-    /// The version of the configuration that it serves with. It is on disk, so it outlasts a crash.
-    pub(crate) version: Option<Stamp>,
+    /// Whether its view is from before a restore.
+    pub(crate) has_lost_history: bool,
+    pub(crate) started_at: u64,
+    pub(crate) disk: Disk,
+    /// Whether it admits the keys of its disk.
+    pub(crate) serves: bool,
     /// An entry that its node has found to include all that was committed before the router started.
     pub(crate) caught_up_at: Option<u64>,
+    pub(crate) has_caught_up: bool,
     /// The registry version that its routing core has, and the fleet's id for each worker of that.
     registry_version: u64,
     pub(crate) workers: BTreeMap<WorkerId, WorkerId>,
@@ -52,8 +58,12 @@ impl RouterProcess {
             generation: Generation(boot),
             up: true,
             view: IndexState::new(),
-            version: None,
+            has_lost_history: false,
+            started_at: 0,
+            disk: Disk::default(),
+            serves: false,
             caught_up_at: None,
+            has_caught_up: false,
             registry_version: u64::MAX,
             workers: BTreeMap::new(),
             subscribed_to: None,
@@ -92,10 +102,16 @@ impl Simulation {
             return;
         }
         let boot = self.routers[router].generation.0 + 1;
+        // At times, a new router takes its place.
+        let is_replaced = self.operators.rng.happens(30);
+        let disk = if is_replaced {
+            Disk::default()
+        } else {
+            self.routers[router].disk
+        };
         self.routers[router] = RouterProcess {
             up: false,
-            // At times, a new router takes its place.
-            version: self.routers[router].version.filter(|_| !boot.is_multiple_of(2)),
+            disk,
             ..RouterProcess::new(&self.plan, boot)
         };
         self.fleet.restart_router(router, boot);
@@ -107,6 +123,7 @@ impl Simulation {
     pub(crate) fn router_revive(&mut self, router: usize, generation: Generation) {
         if self.routers[router].generation == generation && !self.routers[router].up {
             self.routers[router].up = true;
+            self.routers[router].started_at = self.now;
             self.record("router starts", &[router as u64]);
             self.operators.note_start(router);
             // Frames have only the latest deaths, so the router misses those from the time when it was down.
@@ -137,7 +154,11 @@ impl Simulation {
         let process = &mut self.routers[router];
         process.subscribed_to = Some(node);
         process.last_frame_at = self.now;
-        process.sent_index = process.view.applied().0;
+        process.sent_index = if process.has_lost_history {
+            0
+        } else {
+            process.view.applied().0
+        };
         self.record("router subscribes", &[router as u64, node as u64]);
         self.feed(node, router);
     }
@@ -166,13 +187,17 @@ impl Simulation {
             }
             FeedFrame::Snapshot { index, bytes } => match codec::decode_snapshot(bytes.as_slice()) {
                 Ok(state) => {
-                    if state.applied().0 != index || index < process.view.applied().0 {
+                    let is_older = index < process.view.applied().0 && !process.has_lost_history;
+                    if state.applied().0 != index || is_older {
                         return self.violated(
                             "INV-02",
                             format!("router {router}: a snapshot has the lower applied index {index}"),
                         );
                     }
                     process.view = state;
+                    if std::mem::take(&mut process.has_lost_history) {
+                        process.registry_version = u64::MAX;
+                    }
                 }
                 Err(error) => {
                     return self.violated(
@@ -260,6 +285,9 @@ impl Simulation {
             self.check_gone_engines(router);
         }
         self.check_avoidance(router);
+        self.take_version(router);
+        self.send_notes(router);
+        self.await_routers();
         let process = &mut self.routers[router];
         let quiet = self.now - process.last_frame_at > STALE_US;
         self.fleet.routers[router].configure(Setting::View(if quiet || process.quorum_age_us > STALE_US {

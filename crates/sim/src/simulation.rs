@@ -108,7 +108,7 @@ impl Simulation {
         let mut rng = SplitMix(plan.seed);
         let fleet = fleet(&plan, &mut rng);
         let agents = (0..plan.engines).map(|i| Agent::new(&plan, i, 0)).collect();
-        let cluster = Cluster::new(plan.nodes);
+        let cluster = Cluster::new(&plan);
         let routers = (0..plan.routers).map(|_| RouterProcess::new(&plan, 1)).collect();
         let trace = Trace::new(plan.keep_trace);
         let mut simulation = Self {
@@ -161,6 +161,11 @@ impl Simulation {
         self.reminders += 1;
         self.scheduled.insert(self.reminders, event);
         self.fleet.remind(Micros(self.now + span), self.reminders);
+    }
+
+    /// Drops scheduled events, such as the messages on connections that have ended.
+    pub(crate) fn drop_events(&mut self, is_lost: impl Fn(&Event) -> bool) {
+        self.scheduled.retain(|_, event| !is_lost(event));
     }
 
     /// Draws a network delay in microseconds.
@@ -220,8 +225,9 @@ impl Simulation {
                 Errand::Publish(engine, events) => self.publish(engine, events),
                 Errand::Route(call, occasion) => self.route(call, occasion),
                 Errand::Remind(number) => {
-                    let event = self.scheduled.remove(&number).expect("each reminder comes once");
-                    self.dispatch(event);
+                    if let Some(event) = self.scheduled.remove(&number) {
+                        self.dispatch(event);
+                    }
                 }
             }
         }
@@ -309,6 +315,7 @@ impl Simulation {
 
             Event::Apply => self.apply(),
             Event::ContinueApply { term, commands } => self.continue_apply(term, commands),
+            Event::Restore => self.restore(),
             Event::Undrain { worker } => self.set_draining(worker, false),
             Event::Fault => self.fault(),
             Event::EndFaults => self.end_faults(),

@@ -25,6 +25,8 @@ fn expected(bug: Bug) -> &'static [&'static str] {
         Bug::RepetitionUnnoticed => &["INV-18"],
         Bug::ClocksTrusted => &["INV-19"],
         Bug::AnyVersionTaken | Bug::LaggingNodeTrusted => &["INV-19", "INV-20"],
+        Bug::BackupTrusted => &["INV-20", "INV-19"],
+        Bug::RoutersKeysIgnored | Bug::StoppedRouterStartsAlone | Bug::SilentRouterForgotten => &["INV-20"],
     }
 }
 
@@ -140,6 +142,30 @@ fn version_of_a_lagging_node_is_detected() {
 #[test]
 fn version_that_a_slow_clock_hides_is_detected() {
     assert_detected(Bug::ClocksTrusted);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn version_of_a_backup_is_detected() {
+    assert_detected(Bug::BackupTrusted);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn revocation_lost_in_a_restore_is_detected() {
+    assert_detected(Bug::RoutersKeysIgnored);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn lone_start_after_an_orderly_stop_is_detected() {
+    assert_detected(Bug::StoppedRouterStartsAlone);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn forgotten_silent_router_is_detected() {
+    assert_detected(Bug::SilentRouterForgotten);
 }
 
 #[test]
