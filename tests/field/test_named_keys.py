@@ -104,6 +104,13 @@ def test_key_in_the_place_of_its_hash_is_not_logged(today, line):
     assert "fleet_file" in router.role.text() and key not in router.role.text() + json.dumps(router.status())
 
 
+def test_tenant_with_empty_keys_is_no_fault(today):
+    fleet = Followed(today)
+    fleet.write('[[tenant]]\nname = "a"\n[tenant.keys]\n')
+    router = fleet.router()
+    assert statuses(router, {}) == [401] and "can't be used" not in router.role.text()
+
+
 def test_stray_header_lifts_no_limit_of_a_tenant(today):
     fleet, (key, entry) = Followed(today), make(today, "ci")
     fleet.write(f'[[tenant]]\nname = "a"\nkeys.ci = "{entry["ci"]}"\n[limits]\nmodels = ["other"]\n')
@@ -131,6 +138,9 @@ def test_hashes_need_a_secret_at_a_router_that_follows_its_file(today):
         ("router:\n  fleet:\n    queue: {target_ttft_ms: 5000}\n", "router.fleet must be TOML as text"),
         ("agent: {config: [a]}\n", "agent.config must be TOML as text"),
         ("router:\n  config:\n", None),
+        ("router:\n  fleet: |\n    tenant = [{name = 'a', api_key_file = 'a.key'}]\n", "a.key is relative"),
+        ("router:\n  fleet: |\n" + "".join(f"    [[tenant]]\n    name = '{n}'\n    keys.k = 'sha256:{'1' * 64}'\n" for n in "ab"), "same key"),
+        ("apiVersion: helm.toolkit.fluxcd.io/v2\nspec: {values: {}}\n", "Kubernetes object"),
         ("router: {config: {of: another chart}}\ncairn:\n  router: {config: access_log = true}\n", None),
         ("shared: &a {config: acess_log = true}\nrouter: *a\n", "access_log"),
         pytest.param("a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(20)), "more than 64 MiB", id="aliases"),

@@ -220,6 +220,12 @@ def test_fleet_changes_only_its_config_map(tmp_path):
     assert tomllib.loads(pod["metadata"]["annotations"]["cairn/config"])["fleet_file"] == "/etc/cairn-fleet/fleet.toml"
 
 
+def test_setting_that_the_chart_has_too_fails_before_any_pod():
+    assert "the chart sets listen" in template('router.config=access_log = true\n listen="0.0.0.0:9000"').stderr
+    assert "the chart sets data_dir" in template('agent.config=data_dir = "/a"').stderr
+    assert template('router.config=[picker]\nlisten = "127.0.0.1:9002"').returncode == 0
+
+
 def test_files_that_the_user_names_replace_the_charts():
     """TOML allows each setting only once."""
     own = 'operator_token_file = "/o"\nsecurity.metrics_token_file = "/m"\ntenant_secret_file = "/s"'

@@ -25,6 +25,10 @@ pub fn check_chart_values(file: &Path) -> anyhow::Result<()> {
         let text = config_file::text(file)?;
         check_size(&text)?;
         for values in YamlLoader::load_from_str(&text)? {
+            ensure!(
+                values["apiVersion"].is_badvalue(),
+                "it has a Kubernetes object instead of the chart's values; check only the values"
+            );
             // A chart that has Cairn's as a dependency keeps its values under `cairn`, and may have a `router` of its own.
             check_values(if values["cairn"].is_hash() {
                 &values["cairn"]
@@ -83,8 +87,9 @@ fn check_values(values: &Yaml) -> anyhow::Result<()> {
     config_of::<cairn_tier::Config>(values, "tier")?;
     let router: cairn_router::Config = config_of(values, "router")?;
     router.validate().context("router.config")?;
-    parse_fleet(text_of(values, "router", "fleet")?).context("router.fleet")?;
-    Ok(())
+    let fleet = parse_fleet(text_of(values, "router", "fleet")?).with_context(|| place("router", "fleet"))?;
+    let paths = fleet.check_absolute_paths();
+    paths.map_err(anyhow::Error::msg).context("router.fleet")
 }
 
 fn config_of<T>(values: &Yaml, role: &str) -> anyhow::Result<T>
@@ -92,7 +97,11 @@ where
     T: DeserializeOwned + JsonSchema,
 {
     let text = text_of(values, role, "config")?;
-    config_file::parse(text, &settings::commented::<T>()).with_context(|| format!("{role}.config"))
+    config_file::parse(text, &settings::commented::<T>()).with_context(|| place(role, "config"))
+}
+
+fn place(role: &str, key: &str) -> String {
+    format!("{role}.{key}, whose lines count from its start")
 }
 
 fn text_of<'a>(values: &'a Yaml, role: &str, key: &str) -> anyhow::Result<&'a str> {

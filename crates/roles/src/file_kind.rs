@@ -108,7 +108,7 @@ pub fn read_fleet(file: &Path) -> anyhow::Result<(FleetConfig, toml::Table)> {
 pub(crate) fn parse_fleet(text: &str) -> anyhow::Result<FleetConfig> {
     let config: FleetConfig = toml::from_str(text)
         .map_err(|error| anyhow::anyhow!(config_text::fault(&error, text, &settings::commented::<FleetConfig>())))
-        .context("the file of `cairn apply` takes the sections [[tenant]], [[pool]] and [queue]")?;
+        .context("a fleet's file takes the sections [[tenant]], [[pool]] and [queue]")?;
     config.validate()?;
     Ok(config)
 }

@@ -4,7 +4,7 @@ mod keys;
 mod revoked;
 pub(crate) mod stored;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
 use cairn_tokens::{LoadOptions, ModelTokens};
@@ -44,11 +44,14 @@ impl FleetConfig {
     pub fn validate(&self) -> Result<(), ConfigError> {
         TenantConfig::validate_keys(&self.tenant)?;
         let mut names = HashSet::new();
+        let mut owners = HashMap::new();
         for (i, tenant) in self.tenant.iter().enumerate() {
             let (key, problem) = if !is_name(&tenant.name) {
                 return Err(ConfigError::new(&format!("tenant[{i}].name"), NO_NAME.into()));
             } else if !names.insert(&tenant.name) {
                 ("name", "another tenant has the same name; use another one")
+            } else if tenant.hashes().any(|key| *owners.entry(key).or_insert(i) != i) {
+                ("keys", "another tenant has the same key; give each tenant its own")
             } else if tenant.weight == 0 {
                 ("weight", "is 0; write at least 1")
             } else if !tenant.class.is_empty() && !self.queue.classes.contains_key(&tenant.class) {
@@ -80,6 +83,18 @@ impl FleetConfig {
                 &fault.setting,
                 format!("{}; {}", fault.problem, fault.remedy),
             )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the paths of tenants for a router's `fleet_file`, which has no directory of its own for them.
+    ///
+    /// # Errors
+    /// The first relative path.
+    pub fn check_absolute_paths(&self) -> Result<(), String> {
+        let files = (self.tenant.iter()).flat_map(|tenant| [tenant.key_file(), tenant.secret_file.as_deref()]);
+        match files.flatten().find(|file| file.is_relative()) {
+            Some(file) => Err(format!("{} is relative; write the whole path", file.display())),
             None => Ok(()),
         }
     }

@@ -12,6 +12,12 @@ sections. Lists of sections, which the user's can extend, come last.
 {{- fail (printf "%s.config: the chart has settings of the section [%s], and TOML allows it only once. Write yours above all sections, as %s.NAME = VALUE." $.role $section $section) -}}
 {{- end -}}
 {{- end -}}
+{{- $plain := regexSplit `(?m)^\s*\[` $given 2 | first -}}
+{{- range $setting := regexFindAll `(?m)^[\w.]+` $own -1 -}}
+{{- if regexMatch (printf `(?m)^\s*%s\s*=` (regexQuoteMeta $setting)) $plain -}}
+{{- fail (printf "%s.config: the chart sets %s, and TOML allows it only once. Remove yours." $.role $setting) -}}
+{{- end -}}
+{{- end -}}
 {{ $own }}
 {{ $given }}
 {{ include (printf "cairn.%s.sections" .role) .root }}

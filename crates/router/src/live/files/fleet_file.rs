@@ -67,14 +67,7 @@ impl Fleet {
         host.check_further_pools(&config.pool)?;
         let mut pools = config.pool.iter().enumerate();
         (pools.try_for_each(|(i, pool)| check_files(i, pool))).map_err(|error| error.to_string())?;
-        let files = config
-            .tenant
-            .iter()
-            .flat_map(|tenant| [tenant.key_file(), tenant.secret_file.as_deref()])
-            .flatten();
-        if let Some(file) = files.into_iter().find(|file| file.is_relative()) {
-            return Err(format!("{} is relative; write the whole path", file.display()));
-        }
+        config.check_absolute_paths()?;
         if host.training.enabled && !config.tenant.is_empty() {
             return Err("a trainer's router can't have tenants".into());
         }

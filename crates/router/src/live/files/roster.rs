@@ -99,7 +99,10 @@ impl Roster {
         let listed = keys.len();
         if listed == 0 && section.keys.is_ok() {
             let problem = "is missing or has no key, so the tenant gets status 401; write a key into it, or delete the [[tenant]]";
-            self.tolerated.push(section.problem_of_keys(problem));
+            // An empty `keys` is no slip.
+            if config.key_file().is_some() {
+                self.tolerated.push(section.problem_of_keys(problem));
+            }
             return None;
         }
         let had = |key: &KeyHash| before.is_some_and(|before| before.keys.contains(key));
