@@ -6,6 +6,7 @@ import random
 import shutil
 import socket
 import subprocess
+import time
 from pathlib import Path
 
 import client
@@ -140,6 +141,46 @@ def test_apply_fails_while_a_router_is_cut_off(today, cluster, fault):
     done = cluster.try_apply({}, "--timeout", "2s")
     assert done.returncode == 1 and far.url in done.stderr, done
     assert fault != "restart" or statuses(far, key) == [200]
+
+
+def test_router_that_stopped_in_order_needs_the_index_once(today, cluster):
+    [router], (a, kept), (b, revoked) = cluster.serving("one"), tenant(today, "a"), tenant(today, "b")
+    cluster.apply(tenant=[a, b])
+    router.role.stop()
+    cluster.apply(tenant=[a])
+    cluster.node.kill()
+    router = cluster.router("one")
+    wait_until("the finding", lambda: "left-cluster" in problems(router, "cluster_configuration"), pause=0.5)
+    assert statuses(router, kept, revoked) == [503, 503]
+
+    cluster.start_node()
+    wait_until("it serves", lambda: statuses(router, kept, revoked) == [200, 401])
+    wait_until("the router has saved its engines", (today.folder / "one/engines.commands").exists)
+    cluster.node.kill()
+    wait_until("it has noticed", lambda: "misses revoked keys" in problems(router, "cluster_configuration"), pause=0.5)
+    router.role.stop()
+    router = cluster.router("one")
+    wait_until("it serves without the index", lambda: statuses(router, kept, revoked) == [200, 401])
+
+
+def test_router_that_crashed_long_ago_fails_only_revocations(today, cluster):
+    [router], (a, _), (b, _) = cluster.serving("one"), tenant(today, "a"), tenant(today, "b")
+    cluster.apply(tenant=[a])
+    # The node saves its routers when one has another version.
+    router.role.kill()
+    cluster.node.kill()
+    os.utime(today.folder / "index/routers", (0, time.time() - 86_400))
+    cluster.start_node()
+    assert cluster.apply(tenant=[a, b])["routers"] == []
+
+    for _ in range(2):
+        done = cluster.try_apply({"tenant": [b]})
+        assert done.returncode == 1 and f"--forget-router {router.url}" in done.stderr, done
+    cluster.apply("--forget-router", router.url, tenant=[b])
+    assert router.url in cluster.run("history").stdout
+    cluster.node.kill()
+    cluster.start_node()
+    assert cluster.apply()["routers"] == []
 
 
 class History:

@@ -152,7 +152,13 @@ impl Node {
             level = level.min(supported);
         }
         // A router's name may be random, so operators need its address.
-        for router in self.loads.routers().iter().filter(|router| !router.url.is_empty()) {
+        for router in self
+            .loads
+            .routers()
+            .routers
+            .iter()
+            .filter(|router| !router.url.is_empty())
+        {
             for names in &mut held_back_by {
                 let parts = names.split(' ').map(|part| match part.strip_prefix(&router.name) {
                     Some(comma @ ("" | ",")) => format!("{} at {}{comma}", router.name, router.url),

@@ -36,6 +36,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         if node.stopping.is_cancelled() {
             break;
         }
+        node.forget_gone_routers();
         node.loads.expire();
         node.snapshots.expire().await;
         node.feed.resize_for(node.source_and_block_counts().1);

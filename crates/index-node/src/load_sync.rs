@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
 use cairn_proto::v1::{
-    Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, RouterStatus, SoftFrame, SoftFrames,
+    Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, RoutersReply, SoftFrame, SoftFrames,
 };
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -237,20 +237,25 @@ impl LoadHub {
         self.table.lock().loads.iter().filter_map(release).collect()
     }
 
-    /// The routers that have sent notes lately.
-    pub(crate) fn routers(&self) -> Vec<RouterStatus> {
+    /// The routers that have sent notes.
+    pub(crate) fn routers(&self) -> RoutersReply {
         self.table.lock().known_routers.list(Instant::now())
     }
 
     /// Takes the leader's word on the routers that this node hasn't heard itself.
-    pub(crate) fn adopt_routers(&self, routers: Vec<RouterStatus>) {
+    pub(crate) fn adopt_routers(&self, routers: RoutersReply) {
         (self.table.lock().known_routers).adopt(routers, Duration::ZERO, Instant::now());
         self.save_routers(Duration::ZERO);
     }
 
+    /// See [`KnownRouters::forget`].
+    pub(crate) fn forget_router(&self, address: &str, ago: Duration) {
+        self.table.lock().known_routers.forget(address, ago, Instant::now());
+    }
+
     /// Whether a router has a version of the configuration from after this time.
     pub(crate) fn has_router_beyond(&self, at_ms: u64) -> bool {
-        self.table.lock().known_routers.has_version_after(at_ms)
+        self.table.lock().known_routers.has_version_after(at_ms, Instant::now())
     }
 
     /// The findings of all routers, each once.

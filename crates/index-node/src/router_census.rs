@@ -1,8 +1,9 @@
 //! When a node's list of routers can be trusted, and what follows from it.
 
 use std::sync::Weak;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use cairn_proto::FORGET_ROUTER;
 use cairn_proto::v1::RoutersRequest;
 use tonic::Status;
 
@@ -36,6 +37,15 @@ impl Node {
         }
     }
 
+    /// Forgets the routers that the history calls gone. So a node that was down or cut off forgets them too.
+    pub(crate) fn forget_gone_routers(&self) {
+        let history = self.consensus.read(|state| state.registry().history.clone());
+        for change in history.iter().filter(|change| change.action == FORGET_ROUTER) {
+            let ago = (UNIX_EPOCH + Duration::from_millis(change.at_ms)).elapsed();
+            self.loads.forget_router(&change.detail, ago.unwrap_or_default());
+        }
+    }
+
     async fn take_leaders_routers(&self) -> Result<(), Status> {
         let leadership = self.current_leadership();
         if !leadership.leads {
@@ -47,7 +57,7 @@ impl Node {
                 .admin(&address)?
                 .routers(forwarded(RoutersRequest {}))
                 .await?;
-            self.loads.adopt_routers(reply.into_inner().routers);
+            self.loads.adopt_routers(reply.into_inner());
         }
         Ok(())
     }

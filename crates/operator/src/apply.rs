@@ -52,6 +52,9 @@ pub struct ApplyArgs {
     /// With --rollback after a restore: admit the backup's keys, although some may have been revoked since.
     #[arg(long, requires = "rollback", conflicts_with = "file")]
     accept_backup_keys: bool,
+    /// URL of a silent router that is gone for good, and so can't admit a revoked key; repeat for more.
+    #[arg(long, value_name = "URL")]
+    forget_router: Vec<String>,
     /// A note for `cairn history`, such as a commit.
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
@@ -137,14 +140,14 @@ async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
         bail!("nothing was changed. {conflict}");
     }
 
+    rollout.forget(&args.forget_router, &args.author).await?;
     let is_new = unchanged.is_none();
     let version = match unchanged {
         Some(present) => present,
         None => store(args, &index, number, &next, &changes).await?,
     };
-    let routers = rollout
-        .wait(&version, is_new, Duration::from_micros(args.timeout.0))
-        .await?;
+    let timeout = Duration::from_micros(args.timeout.0);
+    let routers = (rollout.wait(&version, next.keys.revocations(), is_new, timeout)).await?;
     let failures = Vec::from_iter(
         routers
             .iter()
@@ -160,9 +163,7 @@ async fn apply(args: &ApplyArgs, file: Option<File>) -> anyhow::Result<()> {
         output::line(format!("version {} is in force at {serving} of {all}", version.number));
     }
     if args.router.is_empty() {
-        output::note(
-            "These are the routers that have reported to the index lately. To check for others, name all with --router.",
-        );
+        output::note("These are the routers that the index knows. To check for others, name all with --router.");
     }
     for (place, problem) in &failures {
         output::note(format!("router {place}: {problem}"));

@@ -6,6 +6,7 @@
 mod author;
 mod convert;
 mod finding;
+mod router;
 
 pub use convert::{BatchAnswer, RegisterAnswer, WireError, check_push, check_reused, check_soft, limits};
 
@@ -13,6 +14,7 @@ pub use convert::{BatchAnswer, RegisterAnswer, WireError, check_push, check_reus
 #[rustfmt::skip]
 pub mod v1;
 pub use author::{author_of, with_author};
+pub use router::{FORGET_ROUTER, router_address};
 
 /// Builds a protobuf message whose type is `non_exhaustive`, as Envoy's are. The other fields have their defaults.
 #[macro_export]

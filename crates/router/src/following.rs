@@ -1,7 +1,8 @@
 //! The source `cluster`: takes each version of the cluster's configuration from the view.
 //!
 //! The router serves nobody until it has a version, and never returns to an older one (INV-19). A version that it can't use still
-//! revokes keys. So does one that may lack revocations: that of a node that catches up, or of a backup (INV-20).
+//! revokes keys. So does one that may lack revocations: that of a node that catches up, or of a backup. After an orderly stop, the
+//! router needs the index before it admits a tenant (INV-20).
 
 mod kept;
 
@@ -19,7 +20,7 @@ use crate::operator::{Operator, findings};
 use crate::tokenize::find;
 pub(crate) use kept::Kept;
 
-/// How long a starting router waits for the index, before it serves with the version on its disk. That may have revoked keys.
+/// How long a router that hasn't left the cluster waits for the index, before it serves with the version on its disk.
 const INDEX_WAIT: Duration = Duration::from_secs(3);
 /// Time after which a refused version is tried again. An operator may have copied the tokenizer meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,6 +43,8 @@ struct Follower {
     live: Arc<Live>,
     hub: Arc<Hub>,
     kept: Option<Arc<Kept>>,
+    /// Whether the view had all revocations when the follower last looked for an offer.
+    is_informed: bool,
 }
 
 /// Follows the cluster for as long as the router runs. `kept` is the version of its previous run.
@@ -51,6 +54,7 @@ pub(crate) async fn run(operator: Arc<Operator>, kept: Option<Kept>) {
         live: Arc::clone(&operator.cluster.live),
         hub: Arc::new(Hub::new(&operator.config, |name| std::env::var(name).ok())),
         kept: kept.map(Arc::new),
+        is_informed: false,
         operator: Arc::clone(&operator),
     };
     follower.note_keys();
@@ -62,6 +66,7 @@ pub(crate) async fn run(operator: Arc<Operator>, kept: Option<Kept>) {
     let _ = tokio::time::timeout(INDEX_WAIT, is_current).await;
 
     loop {
+        follower.is_informed = follower.view_has_all_revocations();
         if let Some(offer) = follower.offer() {
             follower.take(offer).await;
         } else {
@@ -97,8 +102,21 @@ impl Follower {
         })
     }
 
+    /// Whether the view is known to have the kept version or a later one, with all revocations since before the router's start.
+    fn view_has_all_revocations(&self) -> bool {
+        let view = self.operator.cluster.view();
+        let index = view.index();
+        let registry = index.registry();
+        let own = self.kept.as_ref().filter(|kept| kept.cluster == registry.cluster);
+        let present = registry.configurations.present();
+        view.has_caught_up()
+            && !registry.history.is_restored()
+            && present.is_some_and(|(version, _)| own.is_none_or(|own| !own.stamp().supersedes(version.stamp)))
+    }
+
     async fn take(&mut self, offer: Offer) {
         let (stamp, is_certain) = (offer.stamp, offer.is_certain);
+        self.is_informed |= is_certain;
         let decode = move || {
             (
                 Settings::decode(offer.settings.bytes()),
@@ -201,20 +219,28 @@ impl Follower {
 
     async fn serve(&self, problem: Option<String>) {
         let Some(kept) = self.kept.clone() else { return };
-        // Keys may have been revoked while this router was down, and the backup doesn't tell.
-        let is_restored = self.operator.cluster.view().index().registry().history.is_restored();
-        if is_restored && self.live.tenants.clients() == Clients::Unknown {
+        if self.live.tenants.clients() == Clients::Unknown && self.may_have_missed_revocations(&kept) {
             return;
         }
         let (live, stamp) = (Arc::clone(&self.live), kept.stamp());
-        let marked = blocking(move || put(&live, &kept)).await;
+        if self.is_informed {
+            live.departure.rejoin();
+        }
+        let (marked, revocations) = blocking(move || (put(&live, &kept), kept.keys.revocations())).await;
         self.operator.cluster.rebuilt().await;
         *self.live.progress.lock() = Progress {
             stamp,
+            revocations,
             refused: None,
             problem: problem.or(marked.err()),
         };
         self.report();
+    }
+
+    /// Whether `cairn apply` may have succeeded without this router, in a way that the view doesn't show.
+    fn may_have_missed_revocations(&self, kept: &Kept) -> bool {
+        let is_restored = self.operator.cluster.view().index().registry().history.is_restored();
+        is_restored || (!self.is_informed && kept.keys.had_tenants && self.live.departure.is_recorded())
     }
 
     fn note_keys(&self) {

@@ -3,6 +3,7 @@
 //! They have one source. `files` reads the router's own files, and the module `following` the cluster's `document`. Both call
 //! [`Live::put`]. All other code reads these sections from here, because [`Live::host`] lacks them.
 
+mod departure;
 mod digests;
 pub mod document;
 pub(crate) mod files;
@@ -20,6 +21,7 @@ use tokio::sync::Notify;
 use crate::access::rule::Listed;
 use crate::access::tenants::{Tenant, Tenants};
 use crate::config::{Config, Follow, PoolConfig, QueueConfig};
+use departure::Departure;
 pub(crate) use digests::Digests;
 use document::Fingerprints;
 use mark::Mark;
@@ -41,6 +43,7 @@ pub(crate) struct Live {
     pub host: Arc<Config>,
     pub tenants: Arc<Tenants>,
     pub mark: Mark,
+    pub departure: Departure,
     /// How far the router has followed the cluster.
     pub progress: Mutex<Progress>,
     /// The version that the router keeps, and its keys, for an index that has lost that version.
@@ -78,6 +81,8 @@ pub(crate) struct Update {
 pub(crate) struct Progress {
     /// Has the number 0 before the first version.
     pub stamp: Stamp,
+    /// See [`document::Keys::revocations`].
+    pub revocations: u64,
     /// A later version that the router can't use.
     pub refused: Option<Stamp>,
     /// Why not, or why the router can't keep its version on disk.
@@ -97,6 +102,7 @@ impl Live {
             host: Arc::new(config.of_host()),
             tenants: Arc::default(),
             mark: Mark::new(&config),
+            departure: Departure::new(&config.data_dir),
             progress: Mutex::default(),
             kept_keys: Mutex::default(),
             sections: ArcSwap::default(),

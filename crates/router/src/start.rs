@@ -501,7 +501,11 @@ impl Running {
     /// Like [`Running::stop`] with another grace period. `/readyz` fails immediately; `/livez` succeeds until the end.
     pub async fn stop_within(mut self, grace: Duration) {
         self.front.admission.start_draining();
-        let operator = &self.front.operator;
+        let (operator, cluster) = (&self.front.operator, &self.front.cluster);
+        // A router that is cut off can't tell the index, so it may still start without it.
+        if operator.config.follow == Follow::Cluster && cluster.view().state() == ViewState::Current {
+            cluster.live.departure.leave();
+        }
         operator.load_sync.send_notes(findings::notes(operator));
         let notes_sent = tokio::time::Instant::now() + LAST_NOTES_TIME;
         self.front.waiting_room.stop();

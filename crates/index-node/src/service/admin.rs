@@ -55,7 +55,7 @@ impl v1::admin_server::Admin for Service {
             feature_level: self.node.consensus.read(|state| state.registry().feature_level.0),
             feature_level_max: FeatureLevel::LATEST.0,
             held_back_by: support.held_back_by,
-            routers: self.node.loads.routers(),
+            routers: self.node.loads.routers().routers,
             absent_drains: self.absent_drains(),
             configuration: self.present_version(),
         }))
@@ -135,8 +135,8 @@ impl v1::admin_server::Admin for Service {
                 .map_err(forwarding_failed);
         }
         self.node.await_routers().await;
-        let routers = self.node.loads.routers();
-        Ok(Response::new(v1::RoutersReply { routers }))
+        self.node.forget_gone_routers();
+        Ok(Response::new(self.node.loads.routers()))
     }
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> Result<Response<v1::DrainReply>, Status> {

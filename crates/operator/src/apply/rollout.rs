@@ -7,14 +7,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use cairn_cli::output;
 use cairn_index::Change;
-use cairn_proto::v1::{ConfigurationRequest, RouterStatus, RoutersRequest, Version};
+use cairn_proto::v1::configure_client::ConfigureClient;
+use cairn_proto::v1::{
+    ConfigurationRequest, RecordRequest, RouterState, RouterStatus, RoutersReply, RoutersRequest, Version,
+};
+use cairn_proto::{FORGET_ROUTER, router_address};
 use cairn_router::document::Fingerprints;
 use futures::future::join_all;
 use http::Method;
 use serde::Serialize;
 
-use super::Stored;
+use super::{Stored, explained};
+use crate::author::Author;
 use crate::inspect::IndexAccess;
 use crate::inspect::access::AccessArgs;
 
@@ -67,9 +73,10 @@ impl<'a> Rollout<'a> {
     /// The keys that routers know, if the index may lack revocations: it was restored, or a router has a later version.
     pub(super) async fn lost_keys(&self, stored: &Stored) -> anyhow::Result<Option<Fingerprints>> {
         let at_ms = stored.version.as_ref().map_or(0, |version| version.at_ms);
-        let routers = self.listed().await?;
+        let routers = self.known().await?.routers;
         let states = || routers.iter().filter_map(|router| router.state.as_ref());
-        if !stored.is_restored && states().all(|state| state.version_at_ms <= at_ms) {
+        let revocations = stored.content.keys.revocations();
+        if !stored.is_restored && !states().any(|state| has_lost_version(state, at_ms, revocations)) {
             return Ok(None);
         }
 
@@ -85,10 +92,35 @@ impl<'a> Rollout<'a> {
         }))
     }
 
-    /// Waits until each router serves with the version, or won't. Unless the version `is_new`, a refusal may be outdated.
+    /// Has the index forget the silent routers at these addresses.
+    pub(super) async fn forget(&self, addresses: &[String], author: &Author) -> anyhow::Result<()> {
+        for address in addresses.iter().map(|address| address.trim_end_matches('/')) {
+            let known = self.known().await?;
+            let silent = known.routers.iter().filter(|router| router.silent_ms > 0);
+            if silent.chain(&known.absent).all(|router| address_of(router) != address) {
+                output::note(format!("warning: the index knows no silent router {address}"));
+                continue;
+            }
+
+            let request = RecordRequest {
+                action: FORGET_ROUTER.to_owned(),
+                detail: address.to_owned(),
+            };
+            let call = self.index.call_on(|channel| {
+                let request = author.request(request.clone());
+                async move { ConfigureClient::new(channel).record(request).await.map_err(explained) }
+            });
+            call.await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until each router serves with the version, or won't. Unless the version `is_new`, a refusal may be outdated. An absent
+    /// router counts only if it lacks the version's `revocations`.
     pub(super) async fn wait(
         &self,
         version: &Version,
+        revocations: u64,
         is_new: bool,
         timeout: Duration,
     ) -> anyhow::Result<Vec<Outcome>> {
@@ -101,7 +133,10 @@ impl<'a> Rollout<'a> {
         let began = Instant::now();
         let mut latest_at_ms = version.at_ms;
         loop {
-            let listed = self.listed().await.with_context(unknown)?;
+            let RoutersReply {
+                routers: listed,
+                absent,
+            } = self.known().await.with_context(unknown)?;
             let states = listed.iter().filter_map(|router| router.state.as_ref());
             if states.into_iter().any(|state| state.version_at_ms > latest_at_ms) {
                 latest_at_ms = self.present_at_ms().await.with_context(unknown)?;
@@ -110,7 +145,7 @@ impl<'a> Rollout<'a> {
             let judge = |router| {
                 (
                     place_of(router),
-                    phase_of(router, version.at_ms..=latest_at_ms, refusal_is_final),
+                    phase_of(router, version.at_ms..=latest_at_ms, revocations, refusal_is_final),
                 )
             };
             let mut phases = Vec::from_iter(listed.iter().map(judge));
@@ -120,6 +155,7 @@ impl<'a> Rollout<'a> {
                 let unlisted = self.unlisted(&listed).await;
                 if is_late || unlisted.is_empty() || began.elapsed() > REPORTED_WITHIN {
                     phases.extend(unlisted);
+                    phases.extend(absent.iter().filter_map(|router| judge_absent(router, revocations)));
                     return Ok(phases.into_iter().map(outcome).collect());
                 }
             }
@@ -127,13 +163,13 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    async fn listed(&self) -> anyhow::Result<Vec<RouterStatus>> {
+    async fn known(&self) -> anyhow::Result<RoutersReply> {
         let call = self
             .index
             .call(|mut admin| async move { admin.routers(RoutersRequest {}).await });
-        let mut routers = call.await?.routers;
-        routers.retain(|router| !router.state.as_ref().is_some_and(|state| state.is_training));
-        Ok(routers)
+        let mut known = call.await?;
+        (known.routers).retain(|router| !router.state.as_ref().is_some_and(|state| state.is_training));
+        Ok(known)
     }
 
     async fn present_at_ms(&self) -> anyhow::Result<u64> {
@@ -182,20 +218,45 @@ fn outcome((place, phase): (String, Phase)) -> Outcome {
     }
 }
 
+/// Whether a router has a version that an index with the present version's time and `revocations` has lost. If a clock was ahead,
+/// each version's time is that of the one before plus 1 ms, so a restore can repeat a time.
+fn has_lost_version(state: &RouterState, at_ms: u64, revocations: u64) -> bool {
+    state.version_at_ms > at_ms || (state.version_at_ms == at_ms && state.revocations != revocations)
+}
+
+fn address_of(router: &RouterStatus) -> &str {
+    router_address(&router.name, &router.url)
+}
+
+fn remedy_of_silence(router: &RouterStatus) -> String {
+    let address = output::shell_word(address_of(router));
+    format!("Let it reach the index. If it is gone for good, add --forget-router {address}")
+}
+
+fn judge_absent(router: &RouterStatus, revocations: u64) -> Option<(String, Phase)> {
+    let problem = format!(
+        "last reported {} s ago, and keys have been revoked since. It admits those while it runs without the index. {}",
+        router.silent_ms / 1_000,
+        remedy_of_silence(router)
+    );
+    (router.state.as_ref()?.revocations != revocations).then(|| (place_of(router), Phase::Failed(problem)))
+}
+
 fn place_of(router: &RouterStatus) -> String {
-    let address = if router.url.is_empty() {
-        &router.name
-    } else {
-        &router.url
-    };
+    let address = address_of(router);
     match &router.state {
         Some(state) => format!("{address} on {}", state.host),
-        None => address.clone(),
+        None => address.to_owned(),
     }
 }
 
 /// `times` reaches from the version's time to that of the index's latest version, which another apply may have made.
-fn phase_of(router: &RouterStatus, times: std::ops::RangeInclusive<u64>, refusal_is_final: bool) -> Phase {
+fn phase_of(
+    router: &RouterStatus,
+    times: std::ops::RangeInclusive<u64>,
+    revocations: u64,
+    refusal_is_final: bool,
+) -> Phase {
     let Some(state) = &router.state else {
         return Phase::Failed("has an earlier release, which can't follow the cluster; upgrade it".into());
     };
@@ -209,9 +270,9 @@ fn phase_of(router: &RouterStatus, times: std::ops::RangeInclusive<u64>, refusal
         )
     } else if router.silent_ms > 0 {
         let problem = format!(
-            "doesn't answer. It had {own} when it last reported, {} s ago. If it is gone for good, nothing is left to do: the index \
-             forgets it after ten minutes",
-            router.silent_ms / 1_000
+            "doesn't answer. It had {own} when it last reported, {} s ago. {}",
+            router.silent_ms / 1_000,
+            remedy_of_silence(router)
         );
         if router.silent_ms > SILENCE_MS_MAX {
             Phase::Failed(problem)
@@ -222,6 +283,10 @@ fn phase_of(router: &RouterStatus, times: std::ops::RangeInclusive<u64>, refusal
         Phase::Failed(format!(
             "has {own} with a later time than the index's; correct the index nodes' clocks. If a clock was wrong before, delete \
              configuration.json in the router's data_dir, and restart it"
+        ))
+    } else if state.version_at_ms == *times.start() && state.revocations != revocations {
+        Phase::Failed(format!(
+            "has {own} from before the restore, with the same time as the index's; correct the index nodes' clocks"
         ))
     } else if times.contains(&state.version_at_ms) {
         match state.refused_at_ms == 0 && !state.problem.is_empty() {
@@ -239,5 +304,27 @@ fn phase_of(router: &RouterStatus, times: std::ops::RangeInclusive<u64>, refusal
         Phase::Pending(format!(
             "still has {own}; it may be loading a tokenizer, or have lost the index"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_of_the_same_time_counts_only_with_its_revocations() {
+        let state = RouterState {
+            follows_cluster: true,
+            version_at_ms: 5,
+            revocations: 7,
+            ..RouterState::default()
+        };
+        assert!(!has_lost_version(&state, 5, 7) && has_lost_version(&state, 5, 8));
+        let router = RouterStatus {
+            state: Some(state),
+            ..RouterStatus::default()
+        };
+        assert_eq!(phase_of(&router, 5..=5, 7, true), Phase::Serves);
+        assert!(matches!(phase_of(&router, 5..=5, 8, true), Phase::Failed(_)));
     }
 }

@@ -132,6 +132,12 @@ impl Keys {
         !std::mem::take(&mut self.revoked).is_empty()
     }
 
+    /// A digest of the revoked keys; 0 if there are none. A router whose version has another one may admit a revoked key.
+    #[must_use]
+    pub fn revocations(&self) -> u64 {
+        self.revoked.digest()
+    }
+
     /// The keys that tenants have although they were revoked.
     #[must_use]
     pub fn revived(&self) -> Vec<(&str, KeyHash)> {

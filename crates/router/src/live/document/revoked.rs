@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::tenant::KeyHash;
+use crate::config::tenant::{KeyHash, hash};
 
 /// Maximum number of revoked keys that are remembered. They take 1.6 MB of a version.
 const REVOKED_MAX: usize = 100_000;
@@ -33,6 +33,14 @@ impl Revoked {
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = u64> {
         self.0.as_chunks().0.iter().copied().map(u64::from_be_bytes)
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        if self.is_empty() {
+            0
+        } else {
+            fingerprint(&hash(&self.0))
+        }
     }
 
     /// Adds the keys that are new. The oldest give way.

@@ -16,10 +16,11 @@ use crate::operator::Operator;
 pub(super) fn state(operator: &Operator) -> RouterState {
     let progress = operator.cluster.live.progress.lock().clone();
     let keys = keys_for_index(operator);
+    let follows_cluster = operator.config.follow == Follow::Cluster;
     RouterState {
         host: operator.host.clone(),
         release: cairn_telemetry::RELEASE.to_owned(),
-        follows_cluster: operator.config.follow == Follow::Cluster,
+        follows_cluster,
         version: progress.stamp.number,
         version_at_ms: progress.stamp.at_ms,
         refused_at_ms: progress.refused.unwrap_or_default().at_ms,
@@ -28,6 +29,8 @@ pub(super) fn state(operator: &Operator) -> RouterState {
         is_training: operator.config.training.enabled,
         revoked_keys: keys.revoked,
         valid_keys: keys.valid,
+        keeps_keys: follows_cluster && !operator.cluster.live.departure.has_left(),
+        revocations: progress.revocations,
     }
 }
 
@@ -94,6 +97,11 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
     }
     if view.age_ms() > VIEW_AGE_MS_MAX {
         let problem = match own {
+            0 if live.departure.is_recorded() => {
+                "the router has no contact to the index, and keys may have been revoked since it stopped, so it answers with status \
+                 503. If none were, you may delete left-cluster in its data_dir"
+                    .to_owned()
+            }
             0 => {
                 "the router has no configuration, and no contact to the index, so it answers with status 503".to_owned()
             }
