@@ -92,7 +92,10 @@ impl Simulation {
 
     pub(crate) fn start_router(&mut self, router: usize) {
         let generation = self.routers[router].generation;
-        self.after(1_000, Event::RouterSubscribe { router, generation });
+        // At times, a router that starts again doesn't reach the index at first.
+        let is_cut_off = generation.0 > 1 && (generation.0 + router as u64).is_multiple_of(3);
+        let span = if is_cut_off { 300_000 } else { 1_000 };
+        self.after(span, Event::RouterSubscribe { router, generation });
         self.after(TICK_US, Event::RouterTick { router, generation });
     }
 
