@@ -61,7 +61,7 @@ def test_generated_files_are_valid_without_any_secret(tmp_path, validators):
         ("prod.toml", TENANT * 2, r"tenant\[1\].name: another tenant"),
         ("prod.toml", TENANT + 'class = "gold"', "queue.classes lacks this class"),
         ("prod.toml", TENANT.replace("a.key", "~/a.key"), "write the whole path"),
-        ("prod.toml", 'listen = "127.0.0.1:1"', "(?s)file of `cairn apply`.*line 1"),
+        ("prod.toml", 'listen = "127.0.0.1:1"', "(?s)fleet's file.*line 1"),
         ("router.toml", f'follow = "cluster"\n{TENANT}', "move it into the file of `cairn apply`"),
         ("router.toml", 'index = ["a:1"]\ntelemetry.log = "inof"', "is not a level"),
         ("router.toml", 'index = ["a:1"]\nlisten = "0.0.0.0:1"', "other hosts can reach it"),

@@ -139,7 +139,7 @@ def test_hashes_need_a_secret_at_a_router_that_follows_its_file(today):
         ("agent: {config: [a]}\n", "agent.config must be TOML as text"),
         ("router:\n  config:\n", None),
         ("router:\n  fleet: |\n    tenant = [{name = 'a', api_key_file = 'a.key'}]\n", "a.key is relative"),
-        ("router:\n  fleet: |\n" + "".join(f"    [[tenant]]\n    name = '{n}'\n    keys.k = 'sha256:{'1' * 64}'\n" for n in "ab"), "same key"),
+        ("router:\n fleet: |\n" + "".join(f"  [[tenant]]\n  name = '{n}'\n  keys.k = 'sha256:{'1' * 64}'\n" for n in "ab"), "same key"),
         ("apiVersion: helm.toolkit.fluxcd.io/v2\nspec: {values: {}}\n", "Kubernetes object"),
         ("router: {config: {of: another chart}}\ncairn:\n  router: {config: access_log = true}\n", None),
         ("shared: &a {config: acess_log = true}\nrouter: *a\n", "access_log"),

@@ -163,6 +163,25 @@ def test_router_that_stopped_in_order_needs_the_index_once(today, cluster):
     wait_until("it serves without the index", lambda: statuses(router, kept, revoked) == [200, 401])
 
 
+def test_router_that_stopped_tells_an_older_index_its_revocations(today, cluster):
+    [router], (a, kept), (b, revoked) = cluster.serving("one"), tenant(today, "a"), tenant(today, "b")
+    cluster.apply(tenant=[a, b])
+    cluster.node.stop()
+    shutil.copytree(today.folder / "index", today.folder / "copy", ignore=shutil.ignore_patterns("routers"))
+    cluster.start_node()
+    cluster.apply(tenant=[a])
+    router.role.stop()
+    cluster.node.kill()
+    shutil.rmtree(today.folder / "index")
+    (today.folder / "copy").rename(today.folder / "index")
+    cluster.start_node()
+    [router] = cluster.serving("one")
+    await_report(cluster, router)
+    assert "--readmit b" in cluster.try_apply({"tenant": [a, b]}).stderr
+    cluster.apply(tenant=[a])
+    assert statuses(router, kept, revoked) == [200, 401]
+
+
 def test_router_that_crashed_long_ago_fails_only_revocations(today, cluster):
     [router], (a, _), (b, _) = cluster.serving("one"), tenant(today, "a"), tenant(today, "b")
     cluster.apply(tenant=[a])
@@ -175,7 +194,7 @@ def test_router_that_crashed_long_ago_fails_only_revocations(today, cluster):
 
     for _ in range(2):
         done = cluster.try_apply({"tenant": [b]})
-        assert done.returncode == 1 and f"--forget-router {router.url}" in done.stderr, done
+        assert done.returncode == 1 and f"--forget-router '{router.url} on " in done.stderr, done
     cluster.apply("--forget-router", router.url, tenant=[b])
     assert router.url in cluster.run("history").stdout
     cluster.node.kill()

@@ -33,7 +33,7 @@ pub(crate) struct KnownRouters(BTreeMap<(String, u64), Heard>);
 
 impl Heard {
     fn version_at_ms(&self) -> u64 {
-        self.state.as_ref().map_or(0, |state| state.version_at_ms)
+        self.state.as_ref().map_or(0, RouterState::kept_at_ms)
     }
 
     fn runs(&self) -> bool {
@@ -41,7 +41,9 @@ impl Heard {
     }
 
     fn keeps_keys(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.keeps_keys)
+        self.state
+            .as_ref()
+            .is_some_and(|state| state.keeps_keys || (state.follows_cluster && !state.is_stopping))
     }
 
     fn silent_for(&self, now: Instant) -> Duration {
@@ -160,10 +162,11 @@ impl KnownRouters {
         self.0.retain(|_, heard| heard.is_recent(now) || heard.keeps_keys());
     }
 
-    /// Forgets the silent routers at an `address` that an operator has called gone some time `ago`, unless they have reported since.
-    pub(crate) fn forget(&mut self, address: &str, ago: Duration, now: Instant) {
+    /// Forgets the silent routers at a `place` that an operator has called gone some time `ago`, unless they have reported since.
+    pub(crate) fn forget(&mut self, place: &str, ago: Duration, now: Instant) {
         self.0.retain(|(name, _), heard| {
-            cairn_proto::router_address(name, &heard.url) != address || heard.silent_for(now) < ago.max(SILENT_AFTER)
+            cairn_proto::router_place(name, &heard.url, heard.state.as_ref()) != place
+                || heard.silent_for(now) < ago.max(SILENT_AFTER)
         });
     }
 
@@ -263,14 +266,15 @@ mod tests {
         std::fs::write(&file, known.encode(later)).unwrap();
         let mut known = KnownRouters::load(file.path(), later).unwrap();
         known.forget("http://other", Duration::ZERO, later);
-        known.forget("http://127.0.0.1:8080", 101 * LISTED_FOR, later);
+        known.forget("http://127.0.0.1:8080 on a", 101 * LISTED_FOR, later);
         known.expire(later);
         assert!(known.list(later).routers.is_empty());
         assert_eq!(names(known.list(later).absent), ["crashed", "stopped alone"]);
 
         known.hear("runs", 1, &with_keys("d", false), later);
-        known.forget("http://127.0.0.1:8080", Duration::ZERO, later);
-        assert!(known.list(later).absent.is_empty());
+        known.forget("http://127.0.0.1:8080 on a", Duration::ZERO, later);
+        known.forget("http://127.0.0.1:8080 on d", Duration::ZERO, later);
+        assert_eq!(names(known.list(later).absent), ["stopped alone"]);
         assert_eq!(names(known.list(later).routers), ["runs"]);
     }
 

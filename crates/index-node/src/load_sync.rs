@@ -249,8 +249,8 @@ impl LoadHub {
     }
 
     /// See [`KnownRouters::forget`].
-    pub(crate) fn forget_router(&self, address: &str, ago: Duration) {
-        self.table.lock().known_routers.forget(address, ago, Instant::now());
+    pub(crate) fn forget_router(&self, place: &str, ago: Duration) {
+        self.table.lock().known_routers.forget(place, ago, Instant::now());
     }
 
     /// Whether a router has a version of the configuration from after this time.

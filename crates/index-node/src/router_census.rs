@@ -13,6 +13,8 @@ use crate::peers::forwarded;
 /// A node has heard of all routers this long after its start.
 const ROUTERS_HEARD_AFTER: Duration = Duration::from_millis(3_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two copies of the leader's list.
+const COMPARED_EVERY: Duration = Duration::from_secs(10);
 
 impl Node {
     /// Waits until all routers that reach the index have reported to this node.
@@ -63,14 +65,16 @@ impl Node {
     }
 }
 
-/// Learns once which routers have come and gone while this node was down.
+/// Learns which routers have come and gone while this node was down or cut off.
 pub(crate) async fn run(node: Weak<Node>) {
     while let Some(node) = node.upgrade().filter(|node| !node.stopping.is_cancelled()) {
         let taken = node.stopping.run_until_cancelled(node.take_leaders_routers()).await;
-        if taken.is_none_or(|taken| taken.is_ok()) {
-            break;
-        }
         drop(node);
-        tokio::time::sleep(RETRY_INTERVAL * 10).await;
+        let pause = match taken {
+            None => break,
+            Some(Ok(())) => COMPARED_EVERY,
+            Some(Err(_)) => RETRY_INTERVAL * 10,
+        };
+        tokio::time::sleep(pause).await;
     }
 }

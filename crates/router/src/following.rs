@@ -220,7 +220,9 @@ impl Follower {
     async fn serve(&self, problem: Option<String>) {
         let Some(kept) = self.kept.clone() else { return };
         if self.live.tenants.clients() == Clients::Unknown && self.may_have_missed_revocations(&kept) {
-            return;
+            // An index that has lost this version must learn of it.
+            self.live.progress.lock().withheld_at_ms = kept.stamp().at_ms;
+            return self.report();
         }
         let (live, stamp) = (Arc::clone(&self.live), kept.stamp());
         if self.is_informed {
@@ -231,6 +233,7 @@ impl Follower {
         *self.live.progress.lock() = Progress {
             stamp,
             revocations,
+            withheld_at_ms: 0,
             refused: None,
             problem: problem.or(marked.err()),
         };

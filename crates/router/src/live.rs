@@ -83,6 +83,8 @@ pub(crate) struct Progress {
     pub stamp: Stamp,
     /// See [`document::Keys::revocations`].
     pub revocations: u64,
+    /// The time of the version on disk while the router waits for the index to confirm it; else 0.
+    pub withheld_at_ms: u64,
     /// A later version that the router can't use.
     pub refused: Option<Stamp>,
     /// Why not, or why the router can't keep its version on disk.

@@ -3,9 +3,10 @@
 //! Routers report their versions to the index, so the command needn't reach them. It asks only a router that the user has named,
 //! and that the index doesn't list at that address.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use cairn_cli::output;
 use cairn_index::Change;
@@ -13,7 +14,7 @@ use cairn_proto::v1::configure_client::ConfigureClient;
 use cairn_proto::v1::{
     ConfigurationRequest, RecordRequest, RouterState, RouterStatus, RoutersReply, RoutersRequest, Version,
 };
-use cairn_proto::{FORGET_ROUTER, router_address};
+use cairn_proto::{FORGET_ROUTER, router_place};
 use cairn_router::document::Fingerprints;
 use futures::future::join_all;
 use http::Method;
@@ -97,14 +98,21 @@ impl<'a> Rollout<'a> {
         for address in addresses.iter().map(|address| address.trim_end_matches('/')) {
             let known = self.known().await?;
             let silent = known.routers.iter().filter(|router| router.silent_ms > 0);
-            if silent.chain(&known.absent).all(|router| address_of(router) != address) {
+            let is_meant = |router: &&RouterStatus| router.url == address || place_of(router) == address;
+            let mut places = BTreeSet::from_iter(silent.chain(&known.absent).filter(is_meant).map(place_of));
+            let Some(place) = places.pop_first() else {
                 output::note(format!("warning: the index knows no silent router {address}"));
                 continue;
-            }
+            };
+            ensure!(
+                places.is_empty(),
+                "silent routers of several hosts have the address {address}; add the host, as in --forget-router {}",
+                output::shell_word(&Change::plain(&place))
+            );
 
             let request = RecordRequest {
                 action: FORGET_ROUTER.to_owned(),
-                detail: address.to_owned(),
+                detail: place,
             };
             let call = self.index.call_on(|channel| {
                 let request = author.request(request.clone());
@@ -221,16 +229,12 @@ fn outcome((place, phase): (String, Phase)) -> Outcome {
 /// Whether a router has a version that an index with the present version's time and `revocations` has lost. If a clock was ahead,
 /// each version's time is that of the one before plus 1 ms, so a restore can repeat a time.
 fn has_lost_version(state: &RouterState, at_ms: u64, revocations: u64) -> bool {
-    state.version_at_ms > at_ms || (state.version_at_ms == at_ms && state.revocations != revocations)
-}
-
-fn address_of(router: &RouterStatus) -> &str {
-    router_address(&router.name, &router.url)
+    state.kept_at_ms() > at_ms || (state.version_at_ms == at_ms && state.revocations != revocations)
 }
 
 fn remedy_of_silence(router: &RouterStatus) -> String {
-    let address = output::shell_word(address_of(router));
-    format!("Let it reach the index. If it is gone for good, add --forget-router {address}")
+    let place = output::shell_word(&place_of(router));
+    format!("Let it reach the index. If it is gone for good, add --forget-router {place}")
 }
 
 fn judge_absent(router: &RouterStatus, revocations: u64) -> Option<(String, Phase)> {
@@ -243,11 +247,7 @@ fn judge_absent(router: &RouterStatus, revocations: u64) -> Option<(String, Phas
 }
 
 fn place_of(router: &RouterStatus) -> String {
-    let address = address_of(router);
-    match &router.state {
-        Some(state) => format!("{address} on {}", state.host),
-        None => address.to_owned(),
-    }
+    router_place(&router.name, &router.url, router.state.as_ref())
 }
 
 /// `times` reaches from the version's time to that of the index's latest version, which another apply may have made.

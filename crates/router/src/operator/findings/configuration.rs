@@ -31,6 +31,7 @@ pub(super) fn state(operator: &Operator) -> RouterState {
         valid_keys: keys.valid,
         keeps_keys: follows_cluster && !operator.cluster.live.departure.has_left(),
         revocations: progress.revocations,
+        withheld_at_ms: progress.withheld_at_ms,
     }
 }
 
@@ -73,6 +74,7 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
     let (live, view) = (&operator.cluster.live, operator.cluster.view());
     let progress = live.progress.lock().clone();
     let own = progress.stamp.number;
+    let kept_at_ms = progress.stamp.at_ms.max(progress.withheld_at_ms);
     let present = view
         .index()
         .registry()
@@ -114,7 +116,7 @@ pub(super) fn check(operator: &Operator, findings: &mut Findings) {
     } else if is_current && present.is_none() && live.tenants.clients() == Clients::Unknown && own == 0 {
         let problem = "the router follows the cluster, which has no configuration yet, so it answers with status 503";
         add(problem.into(), "run `cairn apply FILE`");
-    } else if is_current && (is_restored || progress.stamp.supersedes(present.unwrap_or_default())) {
+    } else if is_current && (is_restored || kept_at_ms > present.unwrap_or_default().at_ms) {
         add(
             "the index may lack revocations, as after a restore, so new routers answer with status 503".into(),
             "run `cairn apply FILE` with the latest file",
