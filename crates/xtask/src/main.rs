@@ -63,7 +63,9 @@ fn main() -> anyhow::Result<()> {
 
 /// The root directory of the workspace.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    // Cargo doesn't rebuild this program in a copied or moved checkout, so only `cargo run` knows the present path.
+    let manifest = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&manifest)
         .ancestors()
         .nth(2)
         .map(Path::to_path_buf)
