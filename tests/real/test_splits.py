@@ -20,7 +20,7 @@ import testkit
 from engine_commands import documented
 from load import tokens
 from paced_engines import vllm_release
-from processes import HERE, MODEL, Cluster, Engine, Process, call, call_json, free_ports, wait_until
+from processes import BLOCK, HERE, MODEL, Cluster, Engine, Process, call, call_json, free_ports, wait_until
 
 pytestmark = pytest.mark.part("real-newest")
 
@@ -279,7 +279,7 @@ def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
         nixl, tier = transfer["kv_connector_extra_config"]["connectors"]
         transfer["kv_buffer_device"] = nixl["kv_buffer_device"] = "cpu"
         on_cpu = {"spec_name": "HostOffloadingSpec", "spec_module_path": "host_offloading", "cpu_bytes_to_use": 64 << 20}
-        on_cpu |= {"blocks_per_chunk": 1, "secondary_tiers": []}
+        on_cpu |= {"block_size": BLOCK, "secondary_tiers": []}
         tier["kv_connector_extra_config"] |= on_cpu
     cluster = start_pair(transfers, start, tmp_path_factory, jaeger, kv_mib=20, one_layer=True)
     url, others = cluster.router_urls[0], contextlib.ExitStack()

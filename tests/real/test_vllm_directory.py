@@ -14,7 +14,7 @@ import testkit
 from directory_targets import Conversations, manual_flags
 from load import tokens
 from paced_engines import need_vllm_release
-from processes import BLOCK, MODEL, VLLM_DIR, Engine, call_json, wait_until
+from processes import MODEL, VLLM_DIR, Engine, call_json, wait_until
 from test_splits import ROLES, engine, jaeger, root_of_whole_trace  # noqa: F401
 
 pytestmark = [pytest.mark.soak, pytest.mark.part("real-newest")]
@@ -28,7 +28,7 @@ def on_cpu(flags: list[str], buffer_bytes: int = BUFFER_BYTES) -> dict:
     need_vllm_release(0, 36)
     transfer = json.loads(flags[flags.index("--kv-transfer-config") + 1])
     *nixl, tier = transfer["kv_connector_extra_config"].get("connectors", [transfer])
-    tier["kv_connector_extra_config"] |= {"cpu_bytes_to_use": buffer_bytes, "blocks_per_chunk": 256 // BLOCK}
+    tier["kv_connector_extra_config"]["cpu_bytes_to_use"] = buffer_bytes
     for connector in nixl:
         transfer["kv_buffer_device"] = connector["kv_buffer_device"] = "cpu"
     return transfer

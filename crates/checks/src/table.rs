@@ -583,7 +583,7 @@ checks! {
         PeerChunks = "peer_chunks" [Warning] {
             meaning: "The CPU caches of two engines have chunks of unequal size, so the engines can't fetch from each other, and \
                 routers expect no such fetch.",
-            remedy: "Start all engines with the same `--block-size` and `blocks_per_chunk`.",
+            remedy: "Start all engines with the same `--block-size`, and the same `block_size` or `blocks_per_chunk` in their connector.",
         }
         PeerFetchFails = "peer_fetch_fails" [Warning] {
             meaning: "The peer fetches between two workers bring no tokens, so routers no longer expect any.",

@@ -180,7 +180,8 @@ pub(super) const DIALECT: Dialect = Dialect {
         metrics: "start the engine without --disable-log-stats",
         cache_report: "start the engine with --enable-prompt-tokens-details",
         lost_events: "start the engine with --enable-prompt-tokens-details and a `replay_endpoint`",
-        larger_cache: "a higher --gpu-memory-utilization",
+        // Any value below 1 shrinks the cache of a vLLM 0.36 that had none (`resolved_gpu_memory_utilization`).
+        larger_cache: "more GPUs, a higher --gpu-memory-utilization only if the engine already has that flag",
         tokenizer: "start all engines of the pool with the same model files and --tokenizer",
         content_format: "start the engine without --chat-template-content-format, or all engines with the same value",
         hidden_tools: "start all engines of the pool with or without --exclude-tools-when-tool-choice-none",

@@ -195,8 +195,8 @@ pub fn peer_fetch_advice(cluster: &Cluster) -> String {
     let advice = first.and_then(|host| {
         let (_, flag) = peer_tier(cluster, host, 0)?;
         Some(format!(
-            "\nFor peer fetch, each engine needs the flag that its host's agent.toml names. With P/D disaggregation, see \
-             docs/disaggregation.md. The first engine of {} needs:\n  {flag}",
+            "\nFor peer fetch, each engine needs the Python package nixl, and the flag that its host's agent.toml names. \
+             With P/D disaggregation, see docs/disaggregation.md. The first engine of {} needs:\n  {flag}",
             host.address
         ))
     });

@@ -15,6 +15,8 @@ pub const POOL_DIRECTORY: &str = "/mnt/cairn-tier";
 pub const REVISION: &str = "v1";
 /// Loads pass through the engine's buffer, so it has space for a long prompt.
 const BUFFER_TOKENS: u64 = 131_072;
+/// Tokens in a file. `blocks_per_chunk` would count blocks, whose size depends on vLLM's release and on the model.
+const FILE_SIZE: &str = r#""block_size":256"#;
 
 /// A KV connector of vLLM.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +64,7 @@ impl Directories {
         };
         let tier = |path| format!(r#"{{"type":"fs","root_dir":"{path}/POOL/{REVISION}"{access}}}"#);
         let tiers = self.has_peers.then(peer_tier).into_iter().chain(self.paths().map(tier));
-        let buffer = format!(r#""cpu_bytes_to_use":{},"blocks_per_chunk":16"#, self.buffer_bytes);
+        let buffer = format!(r#""cpu_bytes_to_use":{},{FILE_SIZE}"#, self.buffer_bytes);
         tiering(&buffer, &Vec::from_iter(tiers).join(","))
     }
 }
@@ -143,6 +145,18 @@ pub fn flags(connectors: &[Connector]) -> String {
         }
     };
     format!("--kv-transfer-config '{config}'")
+}
+
+/// What the user must do so that an engine starts with these `flags`, as sentences that each begin with a full stop.
+pub fn prerequisites(flags: &str) -> String {
+    let needs_nixl = flags.contains("NixlConnector") || flags.contains(PEER_HOST);
+    let nixl = needs_nixl.then_some(". Install the Python package `nixl` next to vLLM");
+    let has_buffer = flags.contains("cpu_bytes_to_use") || flags.contains("--kv-offloading-size");
+    let space = has_buffer.then_some(". /dev/shm needs space for each rank's CPU cache");
+    let hybrid = flags
+        .contains(FILE_SIZE)
+        .then_some(". Remove `block_size` if vLLM rejects it, as with most Mamba models");
+    [nixl, space, hybrid].into_iter().flatten().collect()
 }
 
 fn object(name: &str, role: &str, policy: &str, extra: Option<&str>) -> String {

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use super::assumptions::Assumptions;
 use super::choice::{Choice, Kind};
-use super::connectors::{Connector, HOST_DIRECTORY, PEER_HOST, PEER_PORT, POOL_DIRECTORY, REVISION, flags};
+use super::connectors::{
+    Connector, HOST_DIRECTORY, PEER_HOST, PEER_PORT, POOL_DIRECTORY, REVISION, flags, prerequisites,
+};
 use super::document::Part;
 use super::need::Need;
 use super::point::Point;
@@ -226,7 +228,8 @@ fn connectors(kind: &str, all: &[Connector]) -> Step {
     } else {
         ""
     };
-    step("vllm", place + pool + &host.unwrap_or_default() + side_channel, flags)
+    let place = place + pool + &host.unwrap_or_default() + side_channel + &prerequisites(&flags);
+    step("vllm", place, flags)
 }
 
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.

@@ -17,7 +17,7 @@ pub fn turn_on(args: &UpArgs, urls: &[String], engines: &mut [Table]) -> anyhow:
     let peer_fetch = usual_peer_fetch();
     let mut hosts = Vec::new();
     let mut lines =
-        vec!["For peer fetch, the engines need these flags. Choose cpu_bytes_to_use for your hosts.".to_owned()];
+        vec!["For peer fetch, the engines need the Python package nixl, and these flags. Choose cpu_bytes_to_use for your hosts.".to_owned()];
     for (at, (url, engine)) in urls.iter().zip(engines).enumerate() {
         let uri: http::Uri = url.parse().with_context(|| format!("--engine {url}"))?;
         let host = uri.host().unwrap_or_default().to_owned();

@@ -12,8 +12,8 @@ pub(in crate::dialects) const PEER_FETCH: PeerFetch = PeerFetch {
     default_port: 5710,
     flag,
     source,
-    chunk_settings: "--block-size and blocks_per_chunk",
-    equal_settings: "--model, --dtype, parallelism, blocks_per_chunk and PYTHONHASHSEED",
+    chunk_settings: "--block-size, and the same block_size or blocks_per_chunk in their connector",
+    equal_settings: "--model, --dtype, parallelism, chunk size and PYTHONHASHSEED",
     tier_name: "p2p",
 };
 
