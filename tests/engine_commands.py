@@ -9,6 +9,7 @@ from pathlib import Path
 import yaml
 from testkit import ROOT
 
+PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 # Flags that the manual shows without a command. SGLang's events and traces have a command.
 FRAGMENTS = {"vllm": "--kv-transfer-config|--kv-offloading-[a-z]+|--kv-events-config", "sglang": "--disaggregation-mode"}
 PROGRAMS = {"vllm": r"vllm serve \S+", "sglang": r"(?:python3? -m sglang\.launch_server|sglang serve) --model-path \S+"}
@@ -23,6 +24,8 @@ class Command:
     kind: str
     place: str
     flags: tuple[str, ...]
+    # The assignments in front of the program, each as NAME=VALUE.
+    variables: tuple[str, ...] = ()
 
     def value(self, flag: str) -> str:
         return self.flags[self.flags.index(flag) + 1]
@@ -35,8 +38,16 @@ def words(text: str) -> tuple[str, ...]:
 def of_page(page: Path) -> Iterator[Command]:
     text = page.read_text()
     for kind, program in PROGRAMS.items():
-        for flags in re.findall(rf"{program} (--{REST})", text) + re.findall(rf"`((?:{FRAGMENTS[kind]}) [^`]+)`", text):
+        for variables, flags in re.findall(rf"((?:\b[A-Z]\w*=\S+ )*){program} (--{REST})", text):
+            yield Command(kind, page.name, words(flags), words(variables))
+        for flags in re.findall(rf"`((?:{FRAGMENTS[kind]}) [^`]+)`", text):
             yield Command(kind, page.name, words(flags))
+
+
+def of_notes(notes: Path) -> Iterator[Command]:
+    """Helm's notes have a flag on a line of its own."""
+    for flags in re.findall(rf"^ +((?:{FRAGMENTS['vllm']}) .+)", notes.read_text(), re.MULTILINE):
+        yield Command("vllm", notes.name, words(flags))
 
 
 def of_containers(value: object, place: str) -> Iterator[Command]:
@@ -52,7 +63,8 @@ def of_containers(value: object, place: str) -> Iterator[Command]:
 
 
 def documented() -> list[Command]:
-    commands = [command for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))] for command in of_page(page)]
+    commands = [command for page in PAGES for command in of_page(page)]
+    commands += of_notes(ROOT / "deploy/helm/cairn/templates/NOTES.txt")
     for file in sorted(ROOT.glob("deploy/**/*.yaml")):
         if re.search(r"vllm\W+serve", file.read_text()):
             found = list(of_containers(list(yaml.safe_load_all(file.read_text())), file.name))

@@ -17,10 +17,32 @@ from typing import Any
 Reader = Callable[[list[str]], dict[str, Any]]
 
 
+def vllm_connectors(config: Any) -> list[Any]:
+    """The configuration of each connector, with the children of a `MultiConnector` in its place."""
+    outer = config.kv_transfer_config
+    if outer and outer.kv_connector == "MultiConnector":
+        return [type(outer)(**child) for child in outer.kv_connector_extra_config["connectors"]]
+    return [outer] if outer else []
+
+
+def vllm_effects(parsed: Any, config: Any) -> dict[str, Any]:
+    outer = config.kv_transfer_config
+    connectors = vllm_connectors(config)
+    extras = [each.kv_connector_extra_config for each in connectors]
+    tiered = [extra for extra in extras if extra.get("spec_name") == "TieringOffloadingSpec"]
+    return {
+        "directories": [tier["root_dir"] for extra in tiered for tier in extra["secondary_tiers"] if tier["type"] == "fs"],
+        "connectors": [[each.kv_connector, each.kv_role, each.kv_connector_extra_config] for each in connectors],
+        "recomputes": bool(outer) and outer.kv_load_failure_policy == "recompute",
+        "events": dataclasses.asdict(events) if (events := config.kv_events_config) and events.enable_kv_cache_events else None,
+        "reports_hits": parsed.enable_prompt_tokens_details and config.cache_config.enable_prefix_caching,
+        "traces": config.observability_config.otlp_traces_endpoint,
+    }
+
+
 def vllm(model: str) -> Reader:
     arguments = importlib.import_module("vllm.engine.arg_utils")
     front = importlib.import_module("vllm.entrypoints.cli.serve")
-    transfer_config = importlib.import_module("vllm.config").KVTransferConfig
     parser = front.make_arg_parser(importlib.import_module("vllm.utils.argparse_utils").FlexibleArgumentParser())
 
     def read(flags: list[str]) -> dict[str, Any]:
@@ -29,20 +51,7 @@ def vllm(model: str) -> Reader:
         parsed = parser.parse_args([*flags, *without_import, f"--model={model}", "--enforce-eager"])
         front.validate_parsed_serve_args(parsed)
         config = arguments.AsyncEngineArgs.from_cli_args(parsed).create_engine_config()
-        outer = config.kv_transfer_config
-        connectors = [outer] if outer else []
-        if outer and outer.kv_connector == "MultiConnector":
-            connectors = [transfer_config(**child) for child in outer.kv_connector_extra_config["connectors"]]
-        extras = [each.kv_connector_extra_config for each in connectors]
-        tiered = [extra for extra in extras if extra.get("spec_name") == "TieringOffloadingSpec"]
-        return {
-            "directories": [tier["root_dir"] for extra in tiered for tier in extra["secondary_tiers"] if tier["type"] == "fs"],
-            "connectors": [[each.kv_connector, each.kv_role, each.kv_connector_extra_config] for each in connectors],
-            "recomputes": bool(outer) and outer.kv_load_failure_policy == "recompute",
-            "events": dataclasses.asdict(events) if (events := config.kv_events_config) and events.enable_kv_cache_events else None,
-            "reports_hits": parsed.enable_prompt_tokens_details and config.cache_config.enable_prefix_caching,
-            "traces": config.observability_config.otlp_traces_endpoint,
-        }
+        return vllm_effects(parsed, config)
 
     return read
 

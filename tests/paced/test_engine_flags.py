@@ -36,14 +36,15 @@ def fleets() -> list[str]:
 
 
 def planned(options: str) -> dict[Command, dict]:
-    """The command of each role in a plan, and the options with which the plan simulated its fleet."""
+    """The command of each role in a plan, the options with which the plan simulated its fleet, and its advice."""
     settings = report(f"{options} --advise --timing {FIXED_COSTS} --kv-bytes-per-token {TOKEN_BYTES}")["plan"]["settings"]
     simulated = {name: int(value) for name, value in re.findall(r"--([a-z-]+) (\d+)\b", settings["replay"])}
     commands = {}
     for role in NIXL if simulated.get("prefill") else ["both"]:
         # Only the first sentence of a place says which engines get the step.
         steps = [step for step in settings["steps"] if step["program"] == "vllm" and re.match(f"[^.]*each ({role} )?engine", step["place"])]
-        commands[Command("vllm", f"{role}: {options}", words(" ".join(step["text"] for step in steps)))] = simulated | {"role": role}
+        command = Command("vllm", f"{role}: {options}", words(" ".join(step["text"] for step in steps)))
+        commands[command] = simulated | {"role": role, "advice": " ".join(step["place"] for step in steps)}
     return commands
 
 
@@ -106,6 +107,14 @@ def test_commands_are_found_in_all_places(results: dict[Command, dict]) -> None:
     pages = {"connect.md", "disaggregation.md", "tiering.md", "tracing.md"}
     assert {command.place for command in results if command.kind == "sglang"} >= pages
     assert {command.place for command in results if command.kind == "vllm"} >= pages | {"vllm.yaml", "compose.yaml"}
+
+
+def test_plans_say_what_their_flags_need(plans: dict[Command, dict]) -> None:
+    for command, simulated in plans.items():
+        advice = simulated["advice"]
+        assert ("package `nixl`" in advice) == (simulated["role"] in NIXL), command
+        assert ("Remove `block_size`" in advice) == ("root_dir" in str(command.flags)), command
+        assert "/dev/shm needs space" in advice, command
 
 
 def test_engines_get_the_connectors_that_a_plan_simulated(plans: dict[Command, dict], results: dict[Command, dict]) -> None:
