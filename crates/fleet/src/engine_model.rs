@@ -24,6 +24,7 @@
 //! - The ranks of a DP group run each step together; see [`step_together`]. A pipeline has several batches under way.
 
 mod arrivals;
+mod chunks;
 mod complete;
 mod config;
 pub mod constants;
@@ -45,6 +46,7 @@ mod windows;
 
 use std::collections::VecDeque;
 
+pub use chunks::Chunks;
 pub use config::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig};
 pub use events::{
     CacheEvent, CachedTokens, EventBatch, FetchStart, Finish, FinishReason, Medium, Output, StepOutcome, TransferStart,

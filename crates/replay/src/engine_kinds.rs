@@ -180,6 +180,13 @@ impl Options {
         kinds.map(|(at, kind)| self.member(self.role(at), kind)).collect()
     }
 
+    /// The most tokens in a step of the most common engine.
+    #[must_use]
+    pub fn usual_step_tokens(&self) -> u32 {
+        let recorded = self.kinds.mix(false).next().flatten().and_then(|kind| kind.step_tokens);
+        (self.step_tokens.or(recorded)).unwrap_or(ModelConfig::default().max_batched_tokens)
+    }
+
     /// An engine that starts later, of the most common kind for the role.
     pub(crate) fn further_member(&self, role: Role) -> Member {
         self.member(role, self.kinds.mix(role == Role::Prefill).next().flatten())
@@ -204,7 +211,8 @@ impl Options {
         if let (Role::Prefill, Some(slots)) = (member.role, self.prefill_max_num_seqs) {
             config.max_num_seqs = slots;
         }
-        if let (Role::Decode, Some(tokens)) = (member.role, self.decode_step_tokens) {
+        let of_role = self.decode_step_tokens.filter(|_| member.role == Role::Decode);
+        if let Some(tokens) = of_role.or(self.step_tokens) {
             (config.max_batched_tokens, config.max_num_seqs) = (tokens, config.max_num_seqs.min(tokens));
         }
         config

@@ -135,7 +135,10 @@ pub struct Options {
     pub block_size: u32,
     /// Most requests that a rank of the default model runs at the same time.
     pub max_num_seqs: u32,
-    /// Whether routers know that limit. SGLang reports the limit, and vLLM doesn't.
+    /// Most tokens in a step of the default model; `None` for the recorded number, or else the model's default. Each running request
+    /// takes a token, so the value also limits running requests.
+    pub step_tokens: Option<u32>,
+    /// Whether routers know these limits. SGLang reports them, and vLLM doesn't.
     pub slots_known: bool,
     /// Whether routers know which ranks step together.
     pub lockstep_known: bool,
@@ -187,8 +190,7 @@ pub struct Options {
     pub prefill: u32,
     /// Most requests that a rank of a prefill engine runs at the same time; `None` for the other engines' limit.
     pub prefill_max_num_seqs: Option<u32>,
-    /// Most tokens in a step of a decode engine; `None` for the other engines' limit. Each running request takes a
-    /// token, so the value also limits running requests.
+    /// Replaces `step_tokens` for decode engines.
     pub decode_step_tokens: Option<u32>,
     /// Which requests are split if there are prefill engines.
     pub split: SplitRule,
@@ -238,6 +240,7 @@ impl Default for Options {
             capacity_tokens: 3_000_000,
             block_size: 0,
             max_num_seqs: ModelConfig::default().max_num_seqs,
+            step_tokens: None,
             slots_known: false,
             lockstep_known: true,
             stages_known: true,
@@ -315,6 +318,7 @@ impl Options {
         check("max_num_seqs", self.max_num_seqs.into(), 1, 1 << 20, "1 to 1048576")?;
         for (field, value) in [
             ("prefill_max_num_seqs", self.prefill_max_num_seqs),
+            ("step_tokens", self.step_tokens),
             ("decode_step_tokens", self.decode_step_tokens),
         ] {
             check(field, value.unwrap_or(1).into(), 1, 1 << 20, "1 to 1048576")?;

@@ -19,6 +19,12 @@ pub const PREFILL_EFFICIENCY: f64 = 0.45;
 /// Share of peak memory bandwidth that decode reaches.
 pub const DECODE_EFFICIENCY: f64 = 0.75;
 
+/// Pairs of a query and a head in one wave of FlashAttention 3 on an H100 or H200: 132 multiprocessors x 128 queries, for heads of 128
+/// dimensions.
+pub const HOPPER_WAVE_QUERIES: u32 = 132 * 128;
+/// FlashAttention 3 splits contexts until its tiles, times this margin, fill a wave.
+pub const ATTENTION_SPLIT_MARGIN: f64 = 1.1;
+
 /// Scheduling, kernel launches and sampling of one step, in seconds; small models on fast GPUs show 1-3 ms.
 pub const STEP_OVERHEAD_S: f64 = 0.0015;
 /// Sampling and bookkeeping of one sequence in one step, in seconds.

@@ -52,7 +52,7 @@ impl Profile {
         BARE.iter().find(|bare| bare.name == self.name).copied().unwrap_or(self)
     }
 
-    /// Adds the costs of a server to a bare profile.
+    /// Adds the costs of a server, and those of small chunks, to a bare profile.
     fn served(mut self) -> Self {
         let timing = &mut self.timing;
         (timing.request_base_s, timing.request_token_s) = (c::REQUEST_BASE_S, c::REQUEST_TOKEN_S);
@@ -63,6 +63,12 @@ impl Profile {
             let served = |seconds: f64| (seconds * c::SERVED_PREFILL_FACTOR * 1e15).round() / 1e15;
             timing.prefill_token_s = served(timing.prefill_token_s);
             timing.prefill_pair_s = served(timing.prefill_pair_s);
+        }
+        if let Some(small) = SMALL_CHUNKS.iter().find(|small| small.profile == self.name) {
+            timing.attention_wave_tokens = c::HOPPER_WAVE_QUERIES / small.heads_per_gpu;
+            timing.prefill_overlap_s = small.overlap_s;
+            // `REQUEST_BASE_S` is what steps without an overlap leave of the measured TTFTs. Shorter steps leave more.
+            timing.request_base_s = ((c::REQUEST_BASE_S + small.overlap_s) * 1e6).round() / 1e6;
         }
         self
     }
@@ -130,6 +136,43 @@ const fn loads_of_rank(kv_bytes: u64) -> Timing {
         ..Timing::PLAIN
     }
 }
+
+/// What small chunks cost with a profile.
+struct SmallChunks {
+    profile: &'static str,
+    heads_per_gpu: u32,
+    /// Fitted so that steps of 128 to 8,192 tokens take the same multiple of aiconfigurator's kernel times.
+    overlap_s: f64,
+}
+
+/// The profiles on Hopper GPUs whose heads have 128 dimensions. The waves of other attention kernels are unknown.
+const SMALL_CHUNKS: [SmallChunks; 5] = [
+    SmallChunks {
+        profile: "llama-8b-bf16-1xh100",
+        heads_per_gpu: 32,
+        overlap_s: 0.0061,
+    },
+    SmallChunks {
+        profile: "qwen3-32b-bf16-2xh100",
+        heads_per_gpu: 32,
+        overlap_s: 0.0135,
+    },
+    SmallChunks {
+        profile: "llama-70b-fp8-4xh100",
+        heads_per_gpu: 16,
+        overlap_s: 0.0,
+    },
+    SmallChunks {
+        profile: "llama-70b-bf16-8xh100",
+        heads_per_gpu: 8,
+        overlap_s: 0.0025,
+    },
+    SmallChunks {
+        profile: "qwen3-235b-fp8-8xh100",
+        heads_per_gpu: 8,
+        overlap_s: 0.0,
+    },
+];
 
 /// The position of [`Profile::assumed`].
 const ASSUMED: usize = 5;
@@ -387,6 +430,18 @@ mod tests {
             error.contains("`llama`") && error.contains("gpt-oss-120b-2xh100"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn each_cost_of_small_chunks_has_its_profile() {
+        for small in SMALL_CHUNKS {
+            let profile: Profile = small.profile.parse().unwrap();
+            assert!(
+                profile.timing.attention_wave_tokens > 0
+                    && profile.timing.prefill_overlap_s <= profile.timing.step_base_s
+            );
+            assert_eq!(profile.bare().timing.attention_wave_tokens, 0);
+        }
     }
 
     #[test]

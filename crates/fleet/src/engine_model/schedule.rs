@@ -3,12 +3,13 @@
 use super::events::{CacheEvent, CachedTokens, Medium, StepOutcome};
 use super::request::{Phase, RequestId, Sequence};
 use super::timing::Micros;
-use super::{EngineModel, Sample};
+use super::{Chunks, EngineModel, Sample};
 
 /// The work of the step being planned.
 struct Plan {
     samples: Vec<Sample>,
     work: Work,
+    chunks: Chunks,
     budget: usize,
     /// Whether prefills have to wait.
     holds: bool,
@@ -62,6 +63,7 @@ impl EngineModel {
         let mut plan = Plan {
             samples: std::mem::take(&mut self.spare_samples),
             work: Work::default(),
+            chunks: Chunks::default(),
             holds,
             budget: self.config.max_batched_tokens as usize,
         };
@@ -77,6 +79,7 @@ impl EngineModel {
             return None;
         }
         self.planned = Some(plan.samples);
+        plan.work.own_s += plan.chunks.correction_s(&self.config.timing);
         Some(plan.work)
     }
 
@@ -377,6 +380,7 @@ impl EngineModel {
         } else {
             self.counters.computed_tokens += count as u64;
             plan.add(count, timing.prefill_s(context, count as u64));
+            plan.chunks.add(timing, context, count as u64);
         }
         self.cache_up_to(id, full);
     }

@@ -24,6 +24,13 @@ pub struct Timing {
     pub prefill_token_s: f64,
     /// Per pair of a prefilled token and a token of its context; makes prefill quadratic in the prompt length.
     pub prefill_pair_s: f64,
+    /// Tokens of a chunk whose attention just fills the GPU; 0 if attention takes the same time per pair in chunks of any size. See
+    /// [`super::Chunks`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub attention_wave_tokens: u32,
+    /// The most time of a step's prefilled tokens that passes while the weights are read. Tokens that take this time alone save half of it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub prefill_overlap_s: f64,
     /// Per decoding sequence and step.
     pub decode_sequence_s: f64,
     /// Per context token that a decoding sequence reads in a step.
@@ -100,6 +107,11 @@ fn one<T: From<u8>>() -> T {
     1.into()
 }
 
+/// Earlier releases reject the fields that they don't know, so those are written only if they matter.
+fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 // Saved costs that omit loads and transfers default to the values of a 70B model.
 const fn host_load_base_s() -> f64 {
     c::HOST_LOAD_BASE_S
@@ -131,6 +143,8 @@ impl Timing {
         step_base_s: 0.0,
         prefill_token_s: 0.0,
         prefill_pair_s: 0.0,
+        attention_wave_tokens: 0,
+        prefill_overlap_s: 0.0,
         decode_sequence_s: 0.0,
         decode_context_s: 0.0,
         host_load_base_s: 0.0,
@@ -203,6 +217,7 @@ impl Timing {
             step_base_s: self.step_base_s / speed,
             prefill_token_s: self.prefill_token_s / speed,
             prefill_pair_s: self.prefill_pair_s / speed,
+            prefill_overlap_s: self.prefill_overlap_s / speed,
             decode_sequence_s: self.decode_sequence_s / speed,
             decode_context_s: self.decode_context_s / speed,
             host_load_base_s: self.host_load_base_s / speed,
@@ -232,6 +247,7 @@ impl Timing {
                 ", or more drafts",
             ),
             ("expert_token_s", self.expert_token_s, 0, 1, " seconds"),
+            ("prefill_overlap_s", self.prefill_overlap_s, 0, 3_600, " seconds"),
             ("request_base_s", self.request_base_s, 0, 3_600, " seconds"),
             ("request_token_s", self.request_token_s, 0, 1, " seconds"),
             ("steps_ahead", self.steps_ahead.into(), 0, 1, ""),
@@ -282,7 +298,8 @@ impl Timing {
         ]
     }
 
-    /// Seconds that prefilling `tokens` tokens on top of `context` cached tokens adds to a step.
+    /// Seconds that prefilling `tokens` tokens on top of `context` cached tokens adds to a step, before the correction of
+    /// [`super::Chunks`].
     #[must_use]
     pub fn prefill_s(&self, context: u64, tokens: u64) -> f64 {
         let (context, tokens) = (context as f64, tokens as f64);

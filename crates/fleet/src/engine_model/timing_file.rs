@@ -52,7 +52,7 @@ impl TryFrom<Value> for TimingFile {
         for (name, value) in json.as_object().into_iter().flatten() {
             let is_count = value.as_u64().is_some_and(|n| u32::try_from(n).is_ok());
             let kind = match name.as_str() {
-                "ranks" | "stages" | "drafts" | "steps_ahead" if !is_count => {
+                "ranks" | "stages" | "drafts" | "steps_ahead" | "attention_wave_tokens" if !is_count => {
                     "a count such as 2, without quotes or a point"
                 }
                 name if (name == "accepted" || name.ends_with("_s")) && !value.is_number() => "a number without quotes",

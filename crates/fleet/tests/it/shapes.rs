@@ -48,6 +48,25 @@ fn ends_ms(config: ModelConfig, requests: &[(u64, usize, u32, u32)]) -> Vec<u64>
 }
 
 #[test]
+fn chunks_pay_whole_waves_and_save_the_overlap() {
+    let end_ms = |attention_wave_tokens, prefill_overlap_s| {
+        let timing = Timing {
+            prefill_pair_s: 1e-6,
+            attention_wave_tokens,
+            prefill_overlap_s,
+            ..TIMING
+        };
+        ends_ms(config(timing), &[(0, 0, 2_000, 1)])[0]
+    };
+    let plain = end_ms(0, 0.0);
+    assert_eq!(end_ms(1_000, 0.0), plain);
+    // The second chunk counts as 1,800 tokens, after a context of 1,000.
+    assert_eq!(end_ms(900, 0.0), plain + 800);
+    // The tokens of each of the two steps take 100 ms, and save a tenth of that.
+    assert_eq!(end_ms(0, 0.1 / 9.0), plain - 20);
+}
+
+#[test]
 fn step_takes_the_time_of_the_busiest_rank_and_of_all_experts() {
     let group = |expert_token_s| {
         config(Timing {

@@ -54,6 +54,10 @@ pub struct ReplayArgs {
     /// Sequence slots of each engine, or of each of its ranks: the most requests that it runs at the same time. Default: the recorded number, or else 256.
     #[arg(long, value_name = "N")]
     pub max_num_seqs: Option<u32>,
+    /// The most tokens in a step of each engine, like vLLM's --max-num-batched-tokens. The value also limits the engine's slots.
+    /// Default: the recorded number, or else 8192.
+    #[arg(long, value_name = "TOKENS")]
+    step_tokens: Option<u32>,
     /// Tell the routers the number of slots, as SGLang does. Otherwise they learn it, as with vLLM.
     #[arg(long)]
     slots_known: bool,
@@ -106,8 +110,7 @@ pub struct ReplayArgs {
     /// Sequence slots of each prefill engine, or of each of its ranks. Default: as for other engines.
     #[arg(long, value_name = "N")]
     prefill_max_num_seqs: Option<u32>,
-    /// The most tokens in a step of a decode engine, like its --max-num-batched-tokens. The value also limits the
-    /// engine's slots. Default: the recorded number, or else 8192.
+    /// Replaces --step-tokens for decode engines.
     #[arg(long, value_name = "TOKENS")]
     decode_step_tokens: Option<u32>,
     /// Which requests use a prefill and a decode engine: `auto` (all, but with `kv` only those that gain), `never` (decode
@@ -226,8 +229,8 @@ pub struct ReplayArgs {
     /// Compare two policies metric by metric, with confidence intervals. Replaces --policies.
     #[arg(long, value_name = "A,B", conflicts_with = "policies")]
     pub compare: Option<String>,
-    /// With --slo-ttft and --slo-tpot, report how many engines the present policy needs, and how many with kv, a CPU tier, a shared store,
-    /// or P/D disaggregation; then the settings for the best choice. Without SLOs, report what limits the given fleet.
+    /// With --slo-ttft and --slo-tpot, report how many engines the present policy needs, and how many with kv, another step size, a CPU tier, a
+    /// shared store, or P/D disaggregation; then the settings for the best choice. Without SLOs, report what limits the given fleet.
     #[arg(long, conflicts_with_all = ["compare", "policies", "tune"])]
     pub advise: bool,
     #[command(flatten)]
@@ -339,6 +342,9 @@ impl ReplayArgs {
         if self.max_num_seqs.is_some() && matches!(self.model, ModelName::Reference) {
             bail!("--max-num-seqs needs --model default; the reference model runs one request at a time");
         }
+        if self.step_tokens.is_some() && matches!(self.model, ModelName::Reference) {
+            bail!("--step-tokens needs --model default; the reference model computes each prompt in one step");
+        }
         if self.prefill_max_num_seqs.or(self.decode_step_tokens).is_some() && matches!(self.model, ModelName::Reference)
         {
             bail!("--prefill-max-num-seqs and --decode-step-tokens need --model default");
@@ -440,6 +446,7 @@ impl ReplayArgs {
             capacity_tokens: self.capacity_tokens.unwrap_or(defaults.capacity_tokens),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
             prefill_max_num_seqs: self.prefill_max_num_seqs,
+            step_tokens: self.step_tokens,
             decode_step_tokens: self.decode_step_tokens,
             slots_known: self.slots_known || defaults.slots_known,
             lockstep_known: !self.hide_lockstep,

@@ -35,7 +35,9 @@ pub fn show(args: &ReplayArgs, timing: Option<Timing>) -> anyhow::Result<()> {
          time, decoding takes no time, eviction is LRU, and blocks are fetched at 20 GB/s with 320 KB per token.\n\
          default: a scheduler step takes step_base_s, plus prefill_token_s + prefill_pair_s * context for each prefilled\n\
          token, plus decode_sequence_s + decode_context_s * context for each decoding sequence. A step prefills at most 8,192\n\
-         tokens. In a DP group, only the busiest rank counts, and each token of any rank adds expert_token_s. A decoding\n\
+         tokens, or --step-tokens. A chunk's attention counts in whole waves of attention_wave_tokens, and up to prefill_overlap_s\n\
+         of the tokens' time passes within step_base_s.\n\
+         In a DP group, only the busiest rank counts, and each token of any rank adds expert_token_s. A decoding\n\
          sequence counts as 1 + drafts tokens and sequences, and gains `accepted` tokens in a step. A request reaches the\n\
          scheduler after request_base_s + request_token_s * prompt tokens. On a busy engine, it then misses steps_ahead batches.\n",
     );

@@ -61,6 +61,28 @@ fn responses(rows: &[Value], policy: &str, options: &Options) -> Vec<Response> {
     all.into_iter().map(Option::unwrap).collect()
 }
 
+#[test]
+fn step_option_replaces_the_recorded_size() {
+    // A prompt of 4,097 tokens takes 10 ms for each step.
+    let ttft_ms = |recorded, step_tokens| {
+        let kind = EngineKind {
+            step_tokens: recorded,
+            ..kind(1, EngineRole::Both, 1)
+        };
+        let options = Options {
+            step_tokens,
+            ..options(&[kind])
+        };
+        let text = row(0, 1, 256, json!({})).to_string();
+        let trace = read("t", text.as_bytes(), &ReadOptions::default()).unwrap();
+        let run = run(&trace, &PolicyConfig::default(), 1, &options, &mut |_| {}).unwrap();
+        (options.usual_step_tokens(), run.ttft_ms.mean.round())
+    };
+    assert_eq!(ttft_ms(None, None), (8_192, 10.0));
+    assert_eq!(ttft_ms(Some(2_048), None), (2_048, 30.0));
+    assert_eq!(ttft_ms(Some(2_048), Some(512)), (512, 90.0));
+}
+
 fn cached(rows: &[Value], options: &Options) -> Vec<u32> {
     responses(rows, "kv", options)
         .iter()

@@ -59,7 +59,7 @@ pub fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
             "slot"
         ),
     );
-    let of_role = |value: Option<u32>, text: &str| (value.is_some(), format!("{} {text}", value.unwrap_or(0)));
+    let given = |value: Option<u32>, text: &str| (value.is_some(), format!("{} {text}", value.unwrap_or(0)));
     let extras = [
         (
             options.kinds.0.len() > 1,
@@ -77,9 +77,10 @@ pub fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
                 timing.accepted
             ),
         ),
+        given(options.step_tokens, "tokens in a step"),
         (options.prefill > 0, format!("{} only for prefill", options.prefill)),
-        of_role(options.prefill_max_num_seqs, "slots in prefill engines"),
-        of_role(options.decode_step_tokens, "tokens in a step of decode engines"),
+        given(options.prefill_max_num_seqs, "slots in prefill engines"),
+        given(options.decode_step_tokens, "tokens in a step of decode engines"),
         (
             options.engines_per_host > 1,
             format!("{} per host", options.engines_per_host),
