@@ -379,6 +379,7 @@ impl<'a> Simulation<'a> {
             facts.stages = if options.stages_known { config.timing.stages } else { 1 };
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
+            facts.step_tokens = if names_slots { config.max_batched_tokens } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
             let store = (options.shared_tokens > 0).then_some(options.shared_view);
             facts.has_tier = options.cpu_tokens > 0 || store == Some(StoreView::Indexed) || options.peer_fetch;

@@ -278,6 +278,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<
         sync_state: worker.sync_state,
         adapters: worker.adapters.clone(),
         max_num_seqs: spec.max_num_seqs,
+        step_tokens: spec.max_batched_tokens,
         stages: spec.description.stages,
         reserves_output: worker.dialect().ranks.reserve_output,
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),

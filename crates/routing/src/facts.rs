@@ -316,6 +316,8 @@ pub struct WorkerFacts {
     pub adapters: Vec<String>,
     /// Maximum number of sequences that the engine runs at once; 0 if unknown.
     pub max_num_seqs: u32,
+    /// Maximum number of tokens in a step; 0 if unknown.
+    pub step_tokens: u32,
     /// Number of pipeline stages; 1 if unknown.
     pub stages: u32,
     /// Whether the engine reserves KV memory for the future tokens of running requests, as SGLang does.
@@ -361,6 +363,7 @@ impl WorkerFacts {
             sync_state: SyncState::Exact,
             adapters: Vec::new(),
             max_num_seqs: 0,
+            step_tokens: 0,
             stages: 1,
             reserves_output: false,
             capacity_tokens: 0,

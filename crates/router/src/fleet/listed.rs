@@ -191,7 +191,7 @@ impl Listed {
             engine_block_size: BlockSize::DEFAULT.tokens(),
             capacity_blocks: settings.cache.capacity_tokens() / u64::from(BlockSize::DEFAULT.tokens()),
             max_num_seqs: settings.slots,
-            max_batched_tokens: 0,
+            max_batched_tokens: settings.max_batched_tokens,
             adapters: Vec::new(),
         }
     }

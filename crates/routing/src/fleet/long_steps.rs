@@ -40,6 +40,8 @@ impl Fleet {
             .unwrap_or(Work(0));
         let model = self.model(&state.facts.pool).filter(|_| !trusts_speeds);
         let margin = model.map_or(1.0, |model| model.role(state.facts.role).steps.prefill_margin());
-        state.speeds.prefill_us((margin * work.min(STEP_TOKENS) as f64) as u64)
+        // A smaller step doesn't lower the bound, because a long context multiplies the work of its tokens.
+        let step_work = STEP_TOKENS.max(state.facts.step_tokens.into());
+        state.speeds.prefill_us((margin * work.min(step_work) as f64) as u64)
     }
 }

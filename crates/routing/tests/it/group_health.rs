@@ -161,6 +161,35 @@ fn wait_for_the_prefill_of_a_sibling_is_no_stall() {
 }
 
 #[test]
+fn larger_step_may_be_silent_for_longer() {
+    let stalled_after_s = |step_tokens| {
+        let mut routing = engines(&[1], false);
+        routing.change(WorkerId(0), |facts| facts.step_tokens = step_tokens);
+        for _ in 0..40 {
+            keep(send_to(&mut routing, 0, 0, 1_000));
+        }
+        let is_stalled = |second: &u64| {
+            let counters = Counters {
+                tokens: 1,
+                kv_usage: 0.0,
+            };
+            let event = WorkerEvent::Counters { counters, age: ms(0) };
+            routing.handle_worker(ms(1_000 * second), WorkerId(0), event);
+            look(&mut routing, 1_000 * second);
+            routing
+                .status(ms(1_000 * second))
+                .condition(WorkerId(0))
+                .stalled
+                .is_some()
+        };
+        (1..100).find(is_stalled).unwrap()
+    };
+    let [unknown, small, usual, large] = [0, 512, 8_192, 16_384].map(stalled_after_s);
+    assert_eq!([unknown, small], [usual; 2]);
+    assert!(large.abs_diff(2 * usual) <= 2, "{usual}, {large}");
+}
+
+#[test]
 fn rank_that_hangs_alone_is_stalled_although_its_sibling_gets_prompts() {
     let mut routing = engines(&[2], true);
     keep(send_to(&mut routing, 0, 0, 100));
