@@ -1,5 +1,6 @@
 //! `cairn calibrate`: measures a running engine and fits the replay's default engine model to the measurements.
 
+mod chunks;
 mod engine;
 mod measure;
 mod report;
@@ -66,7 +67,7 @@ pub fn run(args: CalibrateArgs) -> anyhow::Result<()> {
         steps_ahead: 1,
         ..Timing::llama_70b_8gpu()
     };
-    let fitted = match fit(&measured.samples, unmeasured) {
+    let mut fitted = match fit(&measured.samples, unmeasured) {
         Err(_) if interrupt.is_requested() => {
             bail!("interrupted after {count} measurements, which are too few to separate the costs; let it run longer")
         }
@@ -79,6 +80,7 @@ pub fn run(args: CalibrateArgs) -> anyhow::Result<()> {
             fitted.context("cannot measure decoding and prefill; check that the engine streams each token at once")?
         }
     };
+    fitted.timing.attention_wave_tokens = measured.chunks.times.wave_tokens(&fitted.timing).unwrap_or(0);
     if let Some(file) = args.output.as_ref().filter(|_| !interrupt.is_requested()) {
         std::fs::write(file, serde_json::to_string_pretty(&fitted.timing)?)
             .with_context(|| format!("cannot write {}", file.display()))?;

@@ -3,6 +3,7 @@
 
 mod plan;
 mod token_interval;
+mod waves;
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::plan::{Plan, Probe};
 pub use self::token_interval::{INTERVAL_TOKENS_MIN, token_interval};
+pub use self::waves::{CHUNK_TOKENS, ChunkTimes};
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 
 /// One measurement.
@@ -211,6 +213,8 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
             request_base_s: request_overhead_s,
             // The fit can't tell a server's time per token from the GPU's, so `prefill_token_s` has both.
             request_token_s: 0.0,
+            // The line follows short prompts too, so it has their overlap.
+            prefill_overlap_s: 0.0,
             ..rest
         },
         request_overhead_s,

@@ -68,6 +68,19 @@ fn time_limit_leaves_out_long_prompts_and_says_so() {
     assert_contains!(error, "too few", "--time-limit");
 }
 
+/// An empty wave takes the engine a tenth of a second. A busy machine adds far less than that.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn waves_of_attention_are_measured() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = "max_model_len = 8256\n[events]\nenabled = false\n[timing]\ncustom = { step_base_s = 0.002, prefill_token_s = 1e-5, \
+                  prefill_pair_s = 2e-8, decode_sequence_s = 1e-4, decode_context_s = 1e-8, attention_wave_tokens = 1056 }\n";
+    let (_engine, url) = roles::engine(folder.path(), "engine", config);
+    let report = run_json(&words("calibrate --repeat 3 --json --engine", &[&url]));
+    let wave = report["timing"]["attention_wave_tokens"].as_u64().unwrap_or(0);
+    assert!(wave.abs_diff(1_056) < 150 && report["chunk_rounds"] == 3, "{report}");
+}
+
 #[test]
 fn engine_with_too_short_a_context_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
@@ -136,7 +149,11 @@ fn unlisted_limit_is_named_in_a_warning() {
     let url = small_engine(json!([{"id": "base"}]), Duration::ZERO);
     let (text, errors) = calibrate(&url, "calibrate --repeat 1");
     assert_contains!(errors, "lists no max_model_len", "--max-prompt-tokens");
-    assert_contains!(text, "prompts of 4096 tokens (max_model_len is unknown)");
+    assert_contains!(
+        text,
+        "prompts of 4096 tokens (max_model_len is unknown)",
+        "no prompt was long and quick enough"
+    );
 }
 
 #[test]

@@ -83,8 +83,19 @@ impl Engine {
 
     /// Sends a random prompt; returns the seconds from the request to each output token. An error may be a [`Rejection`].
     pub async fn complete(&self, prompt_tokens: u32, output_tokens: u32) -> anyhow::Result<Vec<f64>> {
+        self.complete_prompt(&self.random_prompt(prompt_tokens), output_tokens)
+            .await
+    }
+
+    /// Token ids that the engine hasn't seen.
+    pub fn random_prompt(&self, tokens: u32) -> Vec<u32> {
+        self.prompts.next(tokens)
+    }
+
+    /// Like [`Self::complete`], with the given prompt.
+    pub async fn complete_prompt(&self, prompt: &[u32], output_tokens: u32) -> anyhow::Result<Vec<f64>> {
         let body = json!({
-            "model": self.model, "prompt": self.prompts.next(prompt_tokens), "max_tokens": output_tokens, "min_tokens": output_tokens,
+            "model": self.model, "prompt": prompt, "max_tokens": output_tokens, "min_tokens": output_tokens,
             "ignore_eos": true, "temperature": 0, "stream": true,
         });
         let mut request = Request::builder()

@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
 use super::CalibrateArgs;
+use super::chunks::ChunkMeasurement;
 use super::engine::{Engine, Rejection};
 
 /// Range of the longest prompt in tokens. Shorter prompts don't show the costs; the upper end limits the size of a
@@ -22,11 +23,14 @@ const LONGEST_UNLISTED: u32 = 4_096;
 const OUTPUT_TOKENS: u32 = 48;
 /// Tokens of `max_model_len` that prompts leave free: the output, and a few that engines reserve.
 const RESERVED_TOKENS: u32 = OUTPUT_TOKENS + 16;
+/// Whole prompts get this share of the time, and small chunks the rest.
+const PROMPTS_TIME_SHARE: f64 = 0.85;
 
 /// The measurements so far.
 #[derive(Default)]
 pub struct Measurements {
     pub samples: Vec<Sample>,
+    pub chunks: ChunkMeasurement,
     /// The engine's context length in tokens, if listed.
     pub max_model_len: Option<u32>,
     /// Longest prompt that was planned and not rejected.
@@ -40,12 +44,18 @@ impl Measurements {
     pub async fn take(&mut self, args: &CalibrateArgs) -> anyhow::Result<()> {
         let limit = Duration::from_micros(args.time_limit.0);
         let deadline = Instant::now() + limit;
+        let end_of_prompts = Instant::now() + limit.mul_f64(PROMPTS_TIME_SHARE);
         // The deadline comes before the limit of any response.
         let engine = Engine::connect(args, 2 * limit).await?;
         self.max_model_len = engine.max_model_len;
         self.planned_tokens = longest_prompt(args.max_prompt_tokens, engine.max_model_len)?;
         let plan = Plan::new(self.planned_tokens, args.repeat);
-        let outcome = timeout_at(deadline, self.follow(plan, &engine, deadline)).await;
+        let all = async {
+            self.follow(plan, &engine, end_of_prompts).await?;
+            let left_s = deadline.duration_since(Instant::now()).as_secs_f64();
+            self.chunks.take(&engine, &self.samples, args.repeat, left_s).await
+        };
+        let outcome = timeout_at(deadline, all).await;
         outcome.unwrap_or_else(|_| {
             self.is_out_of_time = true;
             Ok(())

@@ -18,6 +18,7 @@ pub fn print(fitted: &Calibration, measured: &Measurements, as_json: bool) -> an
         let mut value = serde_json::to_value(fitted)?;
         value["max_model_len"] = measured.max_model_len.into();
         value["out_of_time"] = measured.is_out_of_time.into();
+        value["chunk_rounds"] = measured.chunks.times.rounds.len().into();
         output::line(value.to_string());
         return Ok(());
     }
@@ -33,6 +34,7 @@ pub fn print(fitted: &Calibration, measured: &Measurements, as_json: bool) -> an
         fitted.explained * 100.0,
         fitted.median_error * 100.0
     ));
+    output::line(waves(fitted, measured));
     let reach = fitted.measured_up_to;
     let limit = measured
         .max_model_len
@@ -42,6 +44,25 @@ pub fn print(fitted: &Calibration, measured: &Measurements, as_json: bool) -> an
         reach.prompt_tokens, reach.sequences, reach.context_tokens
     ));
     Ok(())
+}
+
+/// What the small chunks have shown.
+fn waves(fitted: &Calibration, measured: &Measurements) -> String {
+    let chunks = &measured.chunks;
+    if chunks.times.rounds.is_empty() {
+        return format!(
+            "Small chunks after a long context are not measured: {}",
+            chunks.obstacle
+        );
+    }
+    let finding = match fitted.timing.attention_wave_tokens {
+        0 => "no waves of attention".to_owned(),
+        tokens => format!("waves of attention of {tokens} tokens (attention_wave_tokens)"),
+    };
+    format!(
+        "Small chunks after {} cached tokens show {finding}",
+        chunks.times.context
+    )
 }
 
 fn warnings(fitted: &Calibration, measured: &Measurements) -> Vec<String> {
