@@ -11,7 +11,7 @@ from test_sizing import FIXED_COSTS, PROFILE, TARGETS, cairn, documents, lengths
 COSTS = {"step_base_s": 0.1, "prefill_token_s": 7e-3, "prefill_pair_s": 0, "decode_sequence_s": 0, "decode_context_s": 0}
 SLOS = "--slo-ttft 12s --slo-tpot 9500ms"
 SMALL_TOKENS = "--kv-bytes-per-token 4"
-SIMPLEST_FIRST = ["policy", "kv", "kv_without_targets", "unsplit", "cpu_tier", "shared_store", "split"]
+SIMPLEST_FIRST = ["policy", "kv", "kv_without_targets", "step_tokens", "unsplit", "cpu_tier", "shared_store", "split"]
 
 
 @pytest.fixture(autouse=True)

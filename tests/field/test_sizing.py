@@ -81,7 +81,8 @@ def check_settings(plan: dict) -> None:
         ("--capacity-tokens 29000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
         ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "size_gib = 256"),
         ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "--tier-gib 64 --tier-dir /dev/shm/cairn-tier"),
-        ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "--tier-gib 256 --tier-dir /mnt/cairn-tier"),
+        # Steps of 512 tokens would save the same engine, but are too small for these slots.
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4 --max-num-seqs 513", "shared_store", "--tier-gib 256 --tier-dir /mnt/cairn-tier"),
         ("--present-policy prefix:prefix_length=2048 --no-queue", "policy", "prefix_length"),
     ],
 )
@@ -95,6 +96,17 @@ def test_advised_settings_are_valid_and_give_the_share(options: str, kind: str, 
     equals = [choice["share"] for choice in plan["choices"] if choice["engines"] == plan["best"]["engines"]]
     assert plan["best"]["share"] > max(equals) - 0.02
     check_settings(plan)
+
+
+def test_other_steps_are_advised_only_if_they_save_an_engine() -> None:
+    line = f"{lengths(120, 250, 4_000, 20)} --advise --engines 3 --timing {FIXED_COSTS} --slo-ttft 5s --slo-tpot 40ms"
+    advice = report(f"{line} --step-tokens 32 --max-num-seqs 32")
+    plan, flag = advice["plan"], "--max-num-batched-tokens "
+    assert plan["best"]["kind"] == "step_tokens", [(choice["name"], choice["engines"]) for choice in plan["choices"]]
+    [size] = (step["text"].removeprefix(flag) for step in plan["settings"]["steps"] if step["program"] == "vllm")
+    assert "another step size is a forecast" in str(advice["doubts"])
+    check_settings(plan)
+    assert flag not in cairn(f"replay {line} --step-tokens {size} --max-num-seqs 32")
 
 
 def test_peer_fetch_is_offered_for_a_given_tier() -> None:

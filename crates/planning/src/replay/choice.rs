@@ -29,6 +29,8 @@ pub enum Kind {
     /// `kv`, with the targets in the routers' settings.
     Kv,
     KvWithoutTargets,
+    /// The engines get another limit for the tokens of a step.
+    StepTokens,
     /// A disaggregated fleet becomes aggregated.
     Unsplit,
     CpuTier,
@@ -40,6 +42,11 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Whether the engines need other settings.
+    pub fn changes_engines(self) -> bool {
+        self >= Self::StepTokens
+    }
+
     /// Whether the search also finds the number of prefill engines.
     pub fn finds_split(self) -> bool {
         matches!(self, Self::Split | Self::SplitWithPeerFetch)
@@ -62,6 +69,14 @@ impl Choice {
             gib: None,
             fixes_prefill: false,
         }
+    }
+
+    /// vLLM's flag for the size of a step, if the choice changes that size.
+    pub fn step_flag(&self) -> Option<String> {
+        if self.kind != Kind::StepTokens {
+            return None;
+        }
+        Some(format!("--max-num-batched-tokens {}", self.options.step_tokens?))
     }
 
     /// The choice's fleet with another number of engines.

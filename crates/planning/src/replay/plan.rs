@@ -7,7 +7,7 @@ use cairn_cli::output::counted;
 use cairn_replay::Options;
 use serde_json::{Value, json};
 
-use self::choices::{Addition, CACHE_RUNS, additions, named, policies, smallest};
+use self::choices::{Addition, CACHE_RUNS, additions, most_saving, named, policies, smallest};
 use self::ranking::Ranking;
 use super::answer::Needs;
 use super::args::PolicyArg;
@@ -79,14 +79,17 @@ impl Plan {
         if let Some(kv) = better.or_else(|| forms_of_kv.min_by_key(|need| need.size())) {
             let start = kv.engines().unwrap_or(options.engines);
             let size = |simulator: &Simulator, addition: &Addition| {
-                let searches = addition.choices(&kv.choice, assumptions.kv_bytes_per_token).into_iter();
-                let (search, start) = smallest(
-                    searches.map(|choice| Search::new(simulator, choice, samples)).collect(),
-                    start,
-                )?;
-                search.need(start, full_load)
+                let choices = addition.choices(&kv.choice, assumptions.kv_bytes_per_token).into_iter();
+                let searches = choices.map(|choice| Search::new(simulator, choice, samples)).collect();
+                let found = if matches!(addition, Addition::Steps(_)) {
+                    most_saving(searches, start)?
+                } else {
+                    Some(smallest(searches, start)?)
+                };
+                found.map(|(search, start)| search.need(start, full_load)).transpose()
             };
-            let mut added = of_additions.each(&additions, Addition::runs, size)?;
+            let added = of_additions.each(&additions, Addition::runs, size)?;
+            let mut added: Vec<Need> = added.into_iter().flatten().collect();
             added.sort_by_key(|need| need.choice.kind);
             needs.extend(added);
         }
@@ -111,13 +114,18 @@ impl Plan {
         }
         self.best().into_iter().for_each(|best| assumptions.advise(best));
         if let Some((best, present)) = self.best().zip(self.present())
-            && best.choice.kind >= Kind::Unsplit
+            && best.choice.kind.changes_engines()
             && present.choice.kind == Kind::Policy
         {
             assumptions.doubt(format!(
                 "The best choice also changes the engines, and only kv was tried on those. So {} may save a part of that without kv.",
                 present.name()
             ));
+        }
+        if self.best().is_some_and(|best| best.choice.kind == Kind::StepTokens) {
+            assumptions.doubt(
+                "The saving by another step size is a forecast, because the time of a small step depends on the GPU and its kernels. Try the flag before you give up engines.",
+            );
         }
         if self.best().is_some_and(|best| best.choice.kind >= Kind::CpuTier) {
             assumptions.doubt(
@@ -212,6 +220,11 @@ impl Plan {
                 "A tier or store has the smallest size that saves as many engines as the largest.".into(),
             ));
         }
+        parts.extend(self.needs.iter().find_map(|need| need.choice.step_flag()).map(|flag| {
+            Part::Text(format!(
+                "The row with other steps is a forecast for vLLM's {flag}. SGLang's flag is --chunked-prefill-size."
+            ))
+        }));
         if self.needs.iter().any(|need| need.choice.kind.adds_peer_fetch()) {
             let gb_per_s = assumptions.kv_bytes_per_token as f64 / options.peer_token_s / 1e9;
             parts.push(Part::Text(format!(

@@ -97,6 +97,7 @@ impl Settings {
             steps.push(step("agent", agents(point.engines), &engine));
         }
         steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
+        steps.extend(choice.step_flag().map(vllm));
         if choice.kind == Kind::Unsplit {
             let place = format!(
                 "{}. Also remove the engines' flags for prefill and decode",
@@ -330,6 +331,7 @@ fn replay(
             "--decode",
             has_roles.then(|| (point.engines - point.prefill).to_string()),
         ),
+        ("--step-tokens", options.step_tokens.map(|tokens| tokens.to_string())),
         ("--cpu-tokens", any(options.cpu_tokens)),
         ("--shared-tokens", any(options.shared_tokens)),
         ("--target-ttft", time(options.target)),

@@ -115,6 +115,9 @@ impl<'a> Search<'a> {
 
     /// Whether the given number of `engines` is enough for all samples.
     pub fn is_enough(&mut self, engines: u32) -> anyhow::Result<bool> {
+        if !self.limits().contains(&engines) {
+            return Ok(false);
+        }
         let point = self.point(engines, false)?;
         Ok(point.is_enough && self.confirm(point)?.is_enough)
     }

@@ -10,7 +10,6 @@ use cairn_replay::{Model, Options, Scenario};
 use serde::Serialize;
 
 use crate::replay::args::ReplayArgs;
-use crate::replay::choice::Kind;
 use crate::replay::document::Part;
 use crate::replay::fleet::{Fleet, PASS_THROUGH};
 use crate::replay::need::Need;
@@ -119,7 +118,7 @@ impl LiveFleet {
                 format!("Set {label} as `policy` and `options` of the routers' [[pool]], or the rival has its default parameters.")
             }),
             (!is_kv).then(|| format!("Cairn's side of a trial uses kv, not {}.", choice.policy.label)),
-            (choice.kind >= Kind::Unsplit).then(|| {
+            choice.kind.changes_engines().then(|| {
                 "A trial doesn't change engines, so apply their settings too. Both sides then have them.".to_owned()
             }),
         ];

@@ -1,7 +1,8 @@
 //! The choices that a plan compares.
 
 use cairn_fleet::engine_model::Micros;
-use cairn_replay::Options;
+use cairn_page::grouped;
+use cairn_replay::{Model, Options};
 use cairn_routing::PolicyConfig;
 
 use crate::replay::additions::{Cache, can_split};
@@ -15,6 +16,8 @@ use crate::replay::sizing::{self, Search};
 pub const CACHE_RUNS: u64 = sizing::RUNS + 3;
 /// The largest CPU tier in a plan. Usual GPU hosts have 2 TiB of memory in all.
 const HOST_GIB_MAX: u64 = 1_024;
+/// The sizes of a step in a plan: vLLM's defaults on H100, A100 and B200, and a small one that protects the TPOT. The earlier one wins a tie.
+const STEP_TOKENS: [u32; 4] = [8_192, 2_048, 16_384, 512];
 
 pub fn named(label: &str) -> anyhow::Result<PolicyArg> {
     Ok(PolicyArg {
@@ -51,6 +54,8 @@ pub fn policies(present: PolicyArg, options: &Options) -> anyhow::Result<Vec<Cho
 pub enum Addition {
     /// With at least one size in GiB.
     Cache(Cache, Vec<u64>),
+    /// With at least one size of a step in tokens.
+    Steps(Vec<u32>),
     Split,
     Unsplit,
     PeerFetch,
@@ -61,12 +66,13 @@ impl Addition {
     pub fn runs(&self) -> u64 {
         match self {
             Self::Cache(..) => CACHE_RUNS,
+            Self::Steps(sizes) => sizes.len() as u64,
             Self::Split | Self::SplitWithPeerFetch => sizing::SPLIT_RUNS,
             Self::Unsplit | Self::PeerFetch => sizing::RUNS,
         }
     }
 
-    /// A choice for each cache size in ascending order, or the addition's only choice.
+    /// A choice for each size of the cache or the step, or the addition's only choice.
     pub fn choices(&self, kv: &Choice, kv_bytes_per_token: u64) -> Vec<Choice> {
         let mut choice = kv.clone();
         match self {
@@ -76,6 +82,7 @@ impl Addition {
                     .map(|gib| with_cache(kv, *cache, *gib, kv_bytes_per_token))
                     .collect();
             }
+            Self::Steps(sizes) => return sizes.iter().map(|tokens| with_steps(kv, *tokens)).collect(),
             Self::Split => (choice.kind, choice.name) = (Kind::Split, "kv with the best P/D split".into()),
             Self::Unsplit => {
                 (choice.kind, choice.name) = (Kind::Unsplit, "kv on aggregated engines".into());
@@ -123,7 +130,22 @@ pub fn additions(
             additions.push(Addition::Cache(cache, sizes));
         }
     }
+    // The roles of a disaggregated fleet would each need a size.
+    if options.model == Model::Default && options.prefill == 0 {
+        // vLLM doesn't start with fewer tokens in a step than slots.
+        let is_new = |tokens: &u32| *tokens != options.usual_step_tokens() && *tokens >= options.max_num_seqs;
+        let sizes: Vec<u32> = STEP_TOKENS.into_iter().filter(is_new).collect();
+        additions.extend((!sizes.is_empty()).then_some(Addition::Steps(sizes)));
+    }
     additions
+}
+
+fn with_steps(kv: &Choice, tokens: u32) -> Choice {
+    let mut choice = kv.clone();
+    choice.kind = Kind::StepTokens;
+    choice.name = format!("kv with steps of {} tokens", grouped(tokens.into()));
+    choice.options.step_tokens = Some(tokens);
+    choice
 }
 
 fn with_cache(kv: &Choice, cache: Cache, gib: u64, kv_bytes_per_token: u64) -> Choice {
@@ -137,6 +159,18 @@ fn with_cache(kv: &Choice, cache: Cache, gib: u64, kv_bytes_per_token: u64) -> C
         gib: Some(gib),
         ..kv.clone()
     }
+}
+
+/// The first of the `searches` that needs the fewest engines, and that number; `None` if none needs fewer than `engines`.
+pub fn most_saving(searches: Vec<Search<'_>>, mut engines: u32) -> anyhow::Result<Option<(Search<'_>, u32)>> {
+    let mut best = None;
+    for mut search in searches {
+        if search.is_enough(engines - 1)? {
+            engines = search.fewest(engines - 1)?.unwrap_or(engines - 1);
+            best = Some((search, engines));
+        }
+    }
+    Ok(best)
 }
 
 /// The first of the ascending `sizes` that needs no more engines than the last, and that number.
