@@ -37,6 +37,9 @@ pub struct CalibrateArgs {
     /// the costs.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(i64::from(LONGEST_MIN)..))]
     max_prompt_tokens: Option<u32>,
+    /// The most tokens in a step of the engine, like vLLM's --max-num-batched-tokens.
+    #[arg(long, value_name = "TOKENS", default_value_t = 8_192, value_parser = clap::value_parser!(u32).range(1..))]
+    step_tokens: u32,
     /// Longest time for all measurements. Long prompts and repetitions that don't fit are left out.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "5m")]
     time_limit: Micros,
@@ -67,7 +70,7 @@ pub fn run(args: CalibrateArgs) -> anyhow::Result<()> {
         steps_ahead: 1,
         ..Timing::llama_70b_8gpu()
     };
-    let mut fitted = match fit(&measured.samples, unmeasured) {
+    let mut fitted = match fit(&measured.samples, unmeasured, args.step_tokens) {
         Err(_) if interrupt.is_requested() => {
             bail!("interrupted after {count} measurements, which are too few to separate the costs; let it run longer")
         }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub use self::plan::{Plan, Probe};
 pub use self::token_interval::{INTERVAL_TOKENS_MIN, token_interval};
 pub use self::waves::{CHUNK_TOKENS, ChunkTimes};
-use cairn_fleet::engine_model::{ModelConfig, Timing};
+use cairn_fleet::engine_model::Timing;
 
 /// One measurement.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -139,12 +139,12 @@ impl Sample {
     }
 
     /// Number of times that each cost applies to this sample.
-    fn amounts(&self) -> [f64; COSTS] {
+    fn amounts(&self, step_tokens: u32) -> [f64; COSTS] {
         match *self {
             Self::Prefill { tokens, .. } => {
                 let n = f64::from(tokens);
                 // The engine model computes a long prompt in several steps.
-                let steps = tokens.div_ceil(ModelConfig::default().max_batched_tokens);
+                let steps = tokens.div_ceil(step_tokens);
                 [f64::from(steps), n, n * n / 2.0, 0.0, 0.0, 1.0]
             }
             Self::Decode { sequences, context, .. } => [1.0, 0.0, 0.0, f64::from(sequences), context as f64, 0.0],
@@ -152,8 +152,9 @@ impl Sample {
     }
 }
 
-/// Fits the costs of computation; `rest` provides what an idle engine doesn't show: loads, transfers and `steps_ahead`.
-pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateError> {
+/// Fits the costs of computation; `rest` provides what an idle engine doesn't show: loads, transfers and `steps_ahead`. The
+/// engine computes at most `step_tokens` tokens in a step.
+pub fn fit(samples: &[Sample], rest: Timing, step_tokens: u32) -> Result<Calibration, CalibrateError> {
     if let Some(odd) = samples.iter().find(|s| !s.seconds().is_finite() || s.seconds() <= 0.0) {
         return Err(CalibrateError::Time((odd.seconds() * 1e6) as i64));
     }
@@ -169,7 +170,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     // A negative cost is set to 0, and the others are fitted again.
     let mut used = [true; COSTS];
     let costs = loop {
-        let costs = solve(&medians, &used);
+        let costs = solve(&medians, &used, step_tokens);
         match (0..COSTS)
             .filter(|at| costs[*at] < 0.0)
             .min_by(|a, b| costs[*a].total_cmp(&costs[*b]))
@@ -180,7 +181,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     };
     let mut off: Vec<f64> = samples
         .iter()
-        .map(|s| (dot(&s.amounts(), &costs) / s.seconds() - 1.0).abs())
+        .map(|s| (dot(&s.amounts(step_tokens), &costs) / s.seconds() - 1.0).abs())
         .collect();
     off.sort_by(f64::total_cmp);
     let mut of_engine = costs;
@@ -188,7 +189,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     let measured: f64 = samples.iter().map(Sample::seconds).sum();
     let missed = samples
         .iter()
-        .map(|s| (dot(&s.amounts(), &of_engine) - s.seconds()).abs());
+        .map(|s| (dot(&s.amounts(step_tokens), &of_engine) - s.seconds()).abs());
     let explained = (1.0 - missed.sum::<f64>() / measured).max(0.0);
     let [
         step_base_s,
@@ -201,7 +202,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     let points = medians.iter().zip(counts).map(|(median, samples)| Point {
         median: *median,
         samples,
-        fitted_s: dot(&median.amounts(), &costs),
+        fitted_s: dot(&median.amounts(step_tokens), &costs),
     });
     Ok(Calibration {
         timing: Timing {
@@ -249,16 +250,16 @@ fn dot(a: &[f64; COSTS], b: &[f64; COSTS]) -> f64 {
 
 /// Minimises squared relative errors over the costs in use: normal equations with scaled columns, solved by Gaussian
 /// elimination with partial pivoting.
-fn solve(samples: &[Sample], used: &[bool; COSTS]) -> [f64; COSTS] {
+fn solve(samples: &[Sample], used: &[bool; COSTS], step_tokens: u32) -> [f64; COSTS] {
     let mut scale = [0.0f64; COSTS];
     for sample in samples {
-        for (scale, amount) in scale.iter_mut().zip(sample.amounts()) {
+        for (scale, amount) in scale.iter_mut().zip(sample.amounts(step_tokens)) {
             *scale = scale.max(amount / sample.seconds());
         }
     }
     let mut rows = [[0.0f64; COSTS + 1]; COSTS];
     for sample in samples {
-        let amounts = sample.amounts();
+        let amounts = sample.amounts(step_tokens);
         let of = |at: usize| {
             if used[at] && scale[at] > 0.0 {
                 amounts[at] / sample.seconds() / scale[at]
@@ -303,6 +304,23 @@ fn solve(samples: &[Sample], used: &[bool; COSTS]) -> [f64; COSTS] {
 mod tests {
     use super::*;
     use cairn_fleet::engine_model::Profile;
+
+    fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateError> {
+        super::fit(samples, rest, 8_192)
+    }
+
+    #[test]
+    fn small_steps_are_no_cost_of_a_token() {
+        let known = Timing::llama_8b_h100();
+        let mut samples = samples_of(&known, 0.002, 0.0);
+        for sample in &mut samples {
+            if let Sample::Prefill { tokens, seconds } = sample {
+                *seconds += known.step_base_s * f64::from(tokens.div_ceil(512) - 1);
+            }
+        }
+        let fitted = super::fit(&samples, known, 512).unwrap().timing;
+        assert!((fitted.prefill_token_s / known.prefill_token_s - 1.0).abs() < 1e-3);
+    }
 
     fn samples_of(timing: &Timing, overhead: f64, noise: f64) -> Vec<Sample> {
         let mut count = 0u32;
