@@ -160,9 +160,9 @@ pub struct Config {
     /// Whether another engine continues a streamed chat or completion if its vLLM engine fails. Engines then send the token ids
     /// of each prompt and answer. The router keeps them and the bodies in up to `body_memory_bytes` of further memory.
     pub continue_streams: bool,
-    /// Maximum time in ms for tokenizing a request. After that, the router uses the tokens that are known so far.
+    /// Time in ms for tokenizing a request. After that, the router uses the tokens that are known so far.
     pub tokenize_budget_ms: u64,
-    /// Additional time for tokenizing, in µs per KiB of text.
+    /// Additional time for tokenizing, in µs per KiB of text. It raises a request's time to at most 2 s.
     pub tokenize_budget_us_per_kib: u64,
     /// Whether requests may be disaggregated: one engine computes the prompt (prefill), another one the output
     /// (decode).

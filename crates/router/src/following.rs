@@ -17,7 +17,6 @@ use crate::live::document::{Keys, Settings};
 use crate::live::{Live, Progress, Update, aliases_in};
 use crate::model_files::hub::Hub;
 use crate::operator::{Operator, findings};
-use crate::tokenize::find;
 pub(crate) use kept::Kept;
 
 /// How long a router that hasn't left the cluster waits for the index, before it serves with the version on its disk.
@@ -139,7 +138,7 @@ impl Follower {
             self.revoke(keys.ok()).await;
         }
         let checked = tokio::select! {
-            checked = check_tokenizers(unloaded, &self.hub) => checked,
+            checked = self.operator.preparer.tokenizers.check(&unloaded, &self.hub) => checked,
             // A download must not hold up the next revocation.
             () = self.replaced(stamp) => return,
         };
@@ -271,15 +270,6 @@ fn put(live: &Live, kept: &Kept) -> Result<(), String> {
         aliases: aliases_in(&config.pool),
         queue: config.queue.clone(),
     })
-}
-
-async fn check_tokenizers(pools: Vec<PoolConfig>, hub: &Arc<Hub>) -> Result<(), String> {
-    for pool in pools {
-        let place = format!("[[pool]] {}: can't load the tokenizer {}", pool.name, pool.tokenizer);
-        let checked = find::check(pool, Arc::clone(hub)).await;
-        checked.map_err(|problem| format!("{place}: {problem}"))?;
-    }
-    Ok(())
 }
 
 /// Thousands of tenants take too long for the threads that also read the feed.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cairn_facts::{ChatSettings, ReasoningParser};
 use cairn_index::IndexState;
-use cairn_tokens::{Digest, ModelTokens};
+use cairn_tokens::{ModelTokens, Scope};
 use http::{HeaderMap, HeaderValue, Method, header};
 
 use crate::api::routes::{names_an_engines_api, route};
@@ -120,7 +120,7 @@ pub fn read_everything(endpoint: &str, body: &Bytes) -> Result<(), String> {
     black_box(Content::of(&object, None, 16).hashes(0));
     black_box(earlier_turn(endpoint, &object));
     let cache = PartCache::new(1 << 30);
-    let source = Source::new(&scanned, &cache, Digest::default());
+    let source = Source::new(&scanned, &cache, Scope::default());
     let settings = ChatSettings {
         release: Some([1, 0, 1]),
         ..ChatSettings::default()

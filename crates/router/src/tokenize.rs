@@ -1,9 +1,11 @@
 //! A pool's tokenizer: encodes prompts within a time budget, long prompts on a blocking thread.
 
 mod audit;
+mod budget;
+mod checked;
 pub(crate) mod conversion;
 pub(crate) mod engine_check;
-pub(crate) mod find;
+mod find;
 pub(crate) mod from_engine;
 mod input;
 mod kinds;
@@ -21,7 +23,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use cairn_facts::{ChatKind, dialect};
 use cairn_index::EngineType;
-use cairn_tokens::{Digest, LoadOptions, ModelTokens, Pipeline, Shared};
+use cairn_tokens::{LoadOptions, ModelTokens, Pipeline, Scope, Shared};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -33,11 +35,12 @@ use crate::model_files::Sources;
 use crate::model_files::hub::Hub;
 pub(crate) use audit::Check;
 use audit::{Audit, Source};
+pub(crate) use budget::Budget;
 use find::{Place, load, locate, options_of};
 pub(crate) use input::{EncodeInput, start_of};
 pub(crate) use kinds::Kind;
 use kinds::Kinds;
-use run::{BUDGET_MAX, Encode, EncodeFailed};
+use run::{Encode, EncodeFailed};
 pub(crate) use run::{Plan, ids};
 use threads::EncoderThreads;
 pub(crate) use tokens::{Degraded, Tokens};
@@ -46,6 +49,8 @@ pub(crate) use verification::{Verification, Verifications};
 /// The fast encoder encodes new texts up to this length on the request's I/O thread: under 2 ms at 30 MB/s with cold
 /// caches.
 const INLINE_BYTES_FAST: usize = 48 * 1024;
+/// The same limit for a client whose words enter no table, which can take six times as long.
+const INLINE_BYTES_PRIVATE: usize = 8 * 1024;
 /// The same limit for the reference encoder, which reaches 1 MB/s.
 const INLINE_BYTES_REFERENCE: usize = 2 * 1024;
 /// Maximum number of long encodes on other threads at once, per pool. Further encodes wait within the time budget.
@@ -65,7 +70,7 @@ pub(crate) struct Encoders {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Job {
     /// Stands for the tenant and the cache salt. What the router has cached serves only the scope that it came from.
-    pub scope: Digest,
+    pub scope: Scope,
     /// A prompt that must be longer than this is rejected, however it is tokenized.
     pub tokens_max: Option<u32>,
     /// Whether the request will probably wait, and so can leave the I/O thread to others.
@@ -104,20 +109,10 @@ struct Search {
     ignores_class: bool,
 }
 
-/// Time budget of an encode.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
-    /// Time for any text.
-    pub base: Duration,
-    /// Additional time per KiB. Longer if the encoder was measured to be slower.
-    pub per_kib: Duration,
-}
-
 impl Encoders {
-    /// The cache of token ids takes at most `cache_bytes`.
-    fn new(cache_bytes: usize) -> Arc<Self> {
+    fn new(shared: Arc<Shared>) -> Arc<Self> {
         Arc::new(Self {
-            shared: Shared::new(cache_bytes),
+            shared,
             threads: EncoderThreads::default(),
         })
     }
@@ -165,6 +160,23 @@ impl PoolTokenizer {
         };
         Some(Self {
             loaded: ArcSwapOption::new(Some(self.get()?)),
+            search: Mutex::new(search),
+            ..Self::new(Arc::clone(&self.encoders))
+        })
+    }
+
+    /// The same tokenizer with the template settings of `pool`. `None` if it isn't loaded, or the settings are invalid.
+    fn with_settings(&self, pool: &PoolConfig) -> Option<Self> {
+        let tokens = self.get()?.with_options(options_of(pool).ok()?).ok()?;
+        let own = self.search.lock();
+        let search = Search {
+            result: own.result.clone(),
+            is_inherited: own.is_inherited,
+            ignores_class: own.ignores_class,
+            ..Search::default()
+        };
+        Some(Self {
+            loaded: ArcSwapOption::from_pointee(tokens),
             search: Mutex::new(search),
             ..Self::new(Arc::clone(&self.encoders))
         })
@@ -330,7 +342,11 @@ impl PoolTokenizer {
     fn limit_for(&self, bytes: usize, budget: Budget) -> Duration {
         let measured = Duration::from_nanos(self.ns_per_kib.load(Ordering::Relaxed) * 2);
         let kib = u32::try_from(bytes / 1024).unwrap_or(u32::MAX);
-        (budget.base + budget.per_kib.max(measured).saturating_mul(kib)).min(BUDGET_MAX)
+        budget.cap(
+            budget
+                .base
+                .saturating_add(budget.per_kib.max(measured).saturating_mul(kib)),
+        )
     }
 
     /// Records the duration of a complete encode.
@@ -374,7 +390,7 @@ impl PoolTokenizer {
             scope: job.scope,
             deadline: started + self.limit_for(bytes, budget),
         };
-        let inline_max = inline_bytes(&encode.tokens);
+        let inline_max = inline_bytes(&encode.tokens, job.scope);
         let mut is_long = job.can_wait || input.new_bytes() > inline_max || input.has_many_parts();
         let mut encoded = None;
         // Only the fast encoder has tables for each thread.
@@ -422,9 +438,10 @@ impl PoolTokenizer {
 }
 
 /// The longest new text that is encoded on an I/O thread.
-fn inline_bytes(tokens: &ModelTokens) -> usize {
+fn inline_bytes(tokens: &ModelTokens, scope: Scope) -> usize {
     match tokens.pipeline() {
-        Pipeline::Fast => INLINE_BYTES_FAST,
+        Pipeline::Fast if scope == Scope::default() => INLINE_BYTES_FAST,
+        Pipeline::Fast => INLINE_BYTES_PRIVATE,
         Pipeline::Reference { .. } => INLINE_BYTES_REFERENCE,
     }
 }

@@ -3,7 +3,7 @@
 //! Usage: `cargo run --release -p cairn-tokens --example speed [MODEL_DIR]`; without a directory, the example uses the
 //! embedded tokenizer.
 
-use cairn_tokens::{ChatRequest, LoadOptions, ModelTokens};
+use cairn_tokens::{ChatRequest, LoadOptions, ModelTokens, Scope, Terms};
 use serde_json::json;
 use std::io::Write;
 use std::path::Path;
@@ -56,6 +56,8 @@ fn main() -> anyhow::Result<()> {
 struct Speed {
     /// Encoding speed for uncached text on one thread, in 10^6 bytes per second.
     uncached_mb_per_s: f64,
+    /// The same for a tenant, whose words enter no table.
+    tenant_mb_per_s: f64,
     /// Time for a prompt of 32 KiB whose first 30 KiB are cached.
     cached_prefix: Duration,
     /// Time for a prompt of 32 KiB that is cached completely.
@@ -66,11 +68,16 @@ struct Speed {
 fn measure(tokens: &ModelTokens, megabytes: usize) -> anyhow::Result<Speed> {
     let count = (megabytes * 1_000_000).div_ceil(PROMPT_BYTES).max(1);
     let uncached: Vec<String> = (0..count as u64).map(|n| text(1_000 + n, PROMPT_BYTES)).collect();
-    let started = Instant::now();
-    for text in &uncached {
-        tokens.encode_prompt(text, false)?;
-    }
-    let uncached_mb_per_s = (count * PROMPT_BYTES) as f64 / 1e6 / started.elapsed().as_secs_f64();
+    let mb_per_s = |scope: Scope| -> anyhow::Result<f64> {
+        let started = Instant::now();
+        for text in &uncached {
+            let keep_going = &mut |_| true;
+            tokens.encode_prompt_within(text, false, &mut Terms { scope, keep_going })?;
+        }
+        Ok((count * PROMPT_BYTES) as f64 / 1e6 / started.elapsed().as_secs_f64())
+    };
+    let uncached_mb_per_s = mb_per_s(Scope::default())?;
+    let tenant_mb_per_s = mb_per_s(Scope::of(Some("tenant")))?;
     let shared = text(1, SHARED_BYTES);
     let prompts: Vec<String> = (0..ROUNDS as u64)
         .map(|n| format!("{shared} {}", text(2 + n, PROMPT_BYTES - SHARED_BYTES)))
@@ -88,6 +95,7 @@ fn measure(tokens: &ModelTokens, megabytes: usize) -> anyhow::Result<Speed> {
     };
     Ok(Speed {
         uncached_mb_per_s,
+        tenant_mb_per_s,
         cached_prefix: median()?,
         cached: median()?,
     })

@@ -16,7 +16,7 @@ static KEY: LazyLock<Key> = LazyLock::new(|| {
 });
 
 /// Stands for a sequence of byte strings. The default is the empty sequence.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Digest([u64; 2]);
 
 impl Digest {

@@ -2,12 +2,14 @@
 //! that is used if both give the same ids.
 
 mod fast;
+mod private;
 
 use crate::Token;
 use crate::error::EncodeError;
 use crate::files::Files;
 use crate::segments::{Segment, Splitter};
 use fast::Fast;
+pub(crate) use fast::Words;
 use serde_json::Value;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,6 +61,10 @@ impl Configured {
         let mut reference = Tokenizer::from_bytes(&files.tokenizer).map_err(|e| e.to_string())?;
         reference.with_truncation(None).map_err(|e| e.to_string())?;
         reference.with_padding(None);
+        // The model's cache of words would serve all tenants.
+        let mut model = reference.get_model().clone();
+        model.resize_cache(0);
+        reference.with_model(model);
         let changed = add_configured(&mut reference, files)?;
         let mut added = Vec::from_iter(reference.get_added_tokens_decoder());
         added.sort_by_key(|(id, _)| *id);
@@ -114,7 +120,9 @@ impl Encoder {
             }
         }
         let warm_up = CORPUS.join("\n").repeat(WARM_UP_REPEATS / CORPUS.len() + 1);
-        encoder.encode_segment(&warm_up).map_err(|e| e.to_string())?;
+        encoder
+            .encode_segment(&warm_up, Words::Shared)
+            .map_err(|e| e.to_string())?;
         Ok((encoder, splitter))
     }
 
@@ -140,25 +148,27 @@ impl Encoder {
         }
         for text in texts {
             let reference = self.encode_reference(&text).map_err(|e| e.to_string())?;
-            let mut ids = Vec::new();
-            let encoded = splitter.for_each_segment(&text, |segment| {
-                match segment {
-                    Segment::Token(id) => ids.push(id),
-                    Segment::Text(segment) => ids.extend(fast.encode(segment).ok_or(())?),
+            for words in [Words::Shared, Words::Private] {
+                let mut ids = Vec::new();
+                let encoded = splitter.for_each_segment(&text, |segment| {
+                    match segment {
+                        Segment::Token(id) => ids.push(id),
+                        Segment::Text(segment) => ids.extend(fast.encode(segment, words, &self.reference).ok_or(())?),
+                    }
+                    Ok::<_, ()>(true)
+                });
+                if encoded.is_err() || ids != reference {
+                    return Err("the fast encoder differs from the reference encoder on the check texts".to_owned());
                 }
-                Ok::<_, ()>(true)
-            });
-            if encoded.is_err() || ids != reference {
-                return Err("the fast encoder differs from the reference encoder on the check texts".to_owned());
             }
         }
         Ok(fast)
     }
 
     /// Encodes a segment from the splitter, without the surrounding special tokens.
-    pub fn encode_segment(&self, text: &str) -> Result<Vec<Token>, EncodeError> {
+    pub fn encode_segment(&self, text: &str, words: Words) -> Result<Vec<Token>, EncodeError> {
         if let Some(fast) = self.fast.as_ref().filter(|_| !self.fast_failed.load(Ordering::Relaxed)) {
-            match fast.encode(text) {
+            match fast.encode(text, words, &self.reference) {
                 Some(ids) => return Ok(ids),
                 None => self.disable_fast(),
             }
@@ -176,6 +186,18 @@ impl Encoder {
             .map_err(|_| EncodeError::Tokenizer {
                 reason: "it rejected the text".to_owned(),
             })
+    }
+
+    /// The longest segment to encode within a budget, in bytes. The work on one segment can't be interrupted.
+    pub fn segment_bytes_max(&self, words: Words) -> usize {
+        let is_fast = self.fast.is_some() && !self.fast_failed.load(Ordering::Relaxed);
+        match (is_fast, words) {
+            (true, Words::Shared) => usize::MAX,
+            // The list of its words takes up to 40 bytes for each byte. Half a million tokens fit.
+            (true, Words::Private) => 2 << 20,
+            // The reference encoder takes a second per megabyte.
+            (false, _) => 256 << 10,
+        }
     }
 
     /// Stops using the fast encoder.

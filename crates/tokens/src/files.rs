@@ -85,6 +85,16 @@ impl Files {
         }
     }
 
+    /// Frees what only the vocabulary is built from.
+    pub fn without_vocabulary(self) -> Self {
+        Self {
+            tokenizer: Vec::new(),
+            added: BTreeMap::new(),
+            config: Map::new(),
+            ..self
+        }
+    }
+
     /// Creates the content from texts instead of files.
     pub fn from_texts(tokenizer: &str, config: &str, template: &str) -> Result<Self, LoadError> {
         let path = Path::new("tokenizer_config.json");

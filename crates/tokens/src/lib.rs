@@ -6,7 +6,8 @@
 //! prefix that was encoded before only costs a hash and a copy.
 //!
 //! This crate opens no socket and logs no prompt. The bounded segment cache keeps token ids under a [`Digest`] of their
-//! text, and serves them only within the [`Terms::scope`] that they came from.
+//! text, and serves them only within the [`Terms::scope`] that they came from. Only the default scope uses the encoder's
+//! tables of words, so no other scope's text makes anybody else's quicker.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
@@ -36,7 +37,7 @@ mod small_map;
 mod template;
 mod words;
 
-pub use cache::{Cache, CacheStats};
+pub use cache::{Cache, CacheStats, Scope};
 pub use detokenizer::{Detokenizer, Piece};
 pub use digest::Digest;
 pub use embedded::EMBEDDED_FILES;

@@ -4,10 +4,10 @@ mod chat;
 mod marked;
 
 use crate::Token;
-use crate::cache::CacheStats;
+use crate::cache::{CacheStats, Scope};
 use crate::digest::Digest;
 use crate::embedded;
-use crate::encoder::Pipeline;
+use crate::encoder::{Pipeline, Words};
 use crate::error::{EncodeError, LoadError};
 use crate::files::Files;
 use crate::harmony;
@@ -20,11 +20,7 @@ use crate::words::has_huge_word;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use xxhash_rust::xxh3::Xxh3;
-
-/// With a budget and only the reference encoder available, a segment above this size isn't encoded. The reference
-/// encoder takes a second per megabyte and can't be interrupted.
-const UNSPLIT_BYTES_MAX: usize = 256 << 10;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 /// A tokenizer with its chat templates. Share it in an `Arc`.
 #[derive(Debug)]
@@ -40,13 +36,16 @@ pub struct ModelTokens {
     text_bytes_max: usize,
     bos: Option<Token>,
     fingerprint: u64,
-    follows_class: bool,
+    /// Without `tokenizer.json`, which `tokenizer_hash` stands for.
+    files: Arc<Files>,
+    tokenizer_hash: u128,
 }
 
 /// For whom a prompt is encoded, and for how long.
 pub struct Terms<'k> {
-    /// Cached segments serve only prompts with the scope that they were encoded for. Methods without terms use the default.
-    pub scope: Digest,
+    /// Cached segments serve only prompts with the scope that they were encoded for. Methods without terms use the default,
+    /// which is the quickest.
+    pub scope: Scope,
     /// Called before each segment that isn't cached, with its length in bytes. Encoding stops if the call returns `false`.
     pub keep_going: &'k mut dyn FnMut(usize) -> bool,
 }
@@ -109,14 +108,47 @@ impl ModelTokens {
         Self::build(embedded::files()?, Path::new("the embedded tokenizer"), options)
     }
 
+    /// The same model with other options for its chats. Reads no file, and keeps the vocabulary.
+    ///
+    /// # Errors
+    /// [`LoadError::Template`] if the options contain a template that doesn't compile.
+    pub fn with_options(&self, options: LoadOptions) -> Result<Self, LoadError> {
+        let options = LoadOptions {
+            shared: Arc::clone(&self.shared),
+            ..options
+        };
+        let templates = Templates::new(&self.files, options.clone())?;
+        let (vocabulary, files) = (Arc::clone(&self.vocabulary), Arc::clone(&self.files));
+        Ok(Self::assemble(
+            vocabulary,
+            files,
+            self.tokenizer_hash,
+            templates,
+            options,
+        ))
+    }
+
     fn build(mut files: Files, path: &Path, options: LoadOptions) -> Result<Self, LoadError> {
-        let shared = Arc::clone(&options.shared);
-        let vocabulary = shared.vocabulary(&mut files, options.by_class, options.fast);
+        // A wrong template must fail before the vocabulary is built, which takes seconds.
+        let templates = Templates::new(&files, options.clone())?;
+        let vocabulary = options.shared.vocabulary(&mut files, options.by_class, options.fast);
         let vocabulary = vocabulary.map_err(|reason| LoadError::Tokenizer {
             path: path.to_owned(),
             reason,
         })?;
 
+        let tokenizer_hash = xxh3_128(&files.tokenizer);
+        let files = Arc::new(files.without_vocabulary());
+        Ok(Self::assemble(vocabulary, files, tokenizer_hash, templates, options))
+    }
+
+    fn assemble(
+        vocabulary: Arc<Vocabulary>,
+        files: Arc<Files>,
+        tokenizer_hash: u128,
+        templates: Templates,
+        options: LoadOptions,
+    ) -> Self {
         let encoder = &vocabulary.encoder;
         let named = |name: &str| {
             files
@@ -126,24 +158,25 @@ impl ModelTokens {
                 .map(|(_, token)| token.as_str())
         };
         let bos = named("bos_token").and_then(|t| encoder.token_id(t));
-        let fingerprint = fingerprint(&files, &options);
+        let fingerprint = fingerprint(&files, tokenizer_hash, &options);
         let marks = harmony::Marks::find(|name| encoder.token_id(name));
         let uses_harmony = match &files.model_type {
             Some(model_type) => model_type == harmony::MODEL_TYPE,
             None => marks.is_some(),
         };
-        Ok(Self {
+        Self {
             vocabulary,
-            shared,
+            shared: options.shared,
             text_bytes_max: options.text_bytes_max,
-            templates: Templates::new(&files, options)?,
+            templates,
             harmony: uses_harmony.then(|| marks.ok_or(())),
             effort_without_thinking: OnceLock::new(),
             samples: Samples::default(),
             bos,
             fingerprint,
-            follows_class: files.follows_class,
-        })
+            files,
+            tokenizer_hash,
+        }
     }
 
     /// Encodes a text prompt as `/v1/completions` does. There, `add_special` is true unless the request says otherwise.
@@ -221,6 +254,12 @@ impl ModelTokens {
     ) -> Result<bool, EncodeError> {
         let Vocabulary { encoder, splitter, .. } = &*self.vocabulary;
         let cache = &self.shared.segments;
+        let client = terms.as_ref().map(|terms| terms.scope).unwrap_or_default();
+        let words = if client == Scope::default() {
+            Words::Shared
+        } else {
+            Words::Private
+        };
         splitter.for_each_segment(text, |segment| {
             let segment = match segment {
                 Segment::Token(id) => {
@@ -232,21 +271,21 @@ impl ModelTokens {
             // A text that can't be split is unlikely to come again.
             let key = splitter.can_split().then(|| scope.then(segment.as_bytes()));
             if let Some(key) = key
-                && cache.read(key, |known| ids.extend_from_slice(known)).is_some()
+                && cache.append_ids(key, ids)
             {
                 return Ok(true);
             }
 
             if let Some(terms) = &mut terms {
-                let too_large = segment.len() > UNSPLIT_BYTES_MAX && encoder.pipeline() != Pipeline::Fast;
+                let too_large = segment.len() > encoder.segment_bytes_max(words);
                 if too_large || has_huge_word(segment) || !(terms.keep_going)(segment.len()) {
                     return Ok(false);
                 }
             }
-            let computed = encoder.encode_segment(segment)?;
+            let computed = encoder.encode_segment(segment, words)?;
             ids.extend_from_slice(&computed);
             if let Some(key) = key {
-                cache.insert(key, computed[..].into(), size_of_val(&computed[..]));
+                cache.insert_ids(client, key, &computed);
             }
             Ok(true)
         })
@@ -254,7 +293,7 @@ impl ModelTokens {
 
     fn scope_of_segments(&self, terms: Option<&Terms<'_>>) -> Digest {
         let scope = terms.map(|terms| terms.scope).unwrap_or_default();
-        scope.then(&self.vocabulary.number.to_le_bytes())
+        scope.digest().then(&self.vocabulary.number.to_le_bytes())
     }
 
     /// Decodes ids to text; `skip_special` omits special tokens.
@@ -301,7 +340,7 @@ impl ModelTokens {
 
     /// Whether [`LoadOptions::by_class`] took effect.
     pub fn follows_class(&self) -> bool {
-        self.follows_class
+        self.files.follows_class
     }
 
     /// Returns which encoder is in use, and why.
@@ -333,13 +372,13 @@ impl ModelTokens {
     }
 }
 
-fn fingerprint(files: &Files, options: &LoadOptions) -> u64 {
+fn fingerprint(files: &Files, tokenizer_hash: u128, options: &LoadOptions) -> u64 {
     let mut hash = Xxh3::new();
     let mut part = |bytes: &[u8]| {
         hash.update(&(bytes.len() as u64).to_le_bytes());
         hash.update(bytes);
     };
-    part(&files.tokenizer);
+    part(&tokenizer_hash.to_le_bytes());
     for (name, text) in files.templates.iter().chain(files.named.iter().map(|(n, t)| (n, t))) {
         part(name.as_bytes());
         part(text.as_bytes());
@@ -369,7 +408,7 @@ mod tests {
         let text = "a short text";
         let right = tokens.vocabulary.encoder.encode_reference(text).unwrap();
         let key = tokens.scope_of_segments(None).then(text.as_bytes());
-        tokens.shared.segments.insert(key, [7].into(), 4);
+        tokens.shared.segments.insert_ids(Scope::default(), key, &[7]);
         assert_eq!(
             tokens.encode_prompt(text, false).unwrap(),
             [7],

@@ -1,13 +1,13 @@
 //! What the models of one process share: the tables of equal tokenizers, and the cache of encoded segments.
 
-use crate::Token;
-use crate::cache::{Cache, CacheStats};
+use crate::cache::{Cache, CacheStats, IdCache};
 use crate::digest::Digest;
 use crate::encoder::{Configured, Encoder};
 use crate::files::Files;
 use crate::segments::Splitter;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -17,10 +17,9 @@ pub struct Shared {
     /// By the digest of their files, and by that of the tokens which these files add. Locked while one is built: equal ones are
     /// then built once, and only one file is parsed at a time.
     vocabularies: Mutex<HashMap<Digest, Weak<Vocabulary>>>,
-    /// The number of vocabularies that were ever built.
     built: AtomicU64,
     /// The ids of segments, by tenant, vocabulary and text.
-    pub(crate) segments: Cache<Box<[Token]>>,
+    pub(crate) segments: Arc<dyn IdCache>,
 }
 
 /// The part of a model's tokenizer that doesn't depend on chat templates.
@@ -37,16 +36,26 @@ pub(crate) struct Vocabulary {
 impl Shared {
     /// The cache of segments takes at most `cache_bytes_max`; 0 turns it off.
     pub fn new(cache_bytes_max: usize) -> Arc<Self> {
+        Self::with_cache(Arc::new(Cache::<()>::new(cache_bytes_max)))
+    }
+
+    /// The ids of segments share a cache, and so its memory, with the caller's own values.
+    pub fn with_cache<V: Debug + Send + 'static>(cache: Arc<Cache<V>>) -> Arc<Self> {
         Arc::new(Self {
             vocabularies: Mutex::default(),
             built: AtomicU64::new(0),
-            segments: Cache::new(cache_bytes_max),
+            segments: cache,
         })
     }
 
     /// The counters of the cache of segments.
     pub fn cache_stats(&self) -> CacheStats {
-        self.segments.stats()
+        self.segments.id_stats()
+    }
+
+    /// The number of vocabularies that were ever built.
+    pub fn built(&self) -> u64 {
+        self.built.load(Ordering::Relaxed)
     }
 
     /// The number of different vocabularies in use.

@@ -139,7 +139,7 @@ impl FullChat {
 pub(super) fn converted(body: &Value, read: impl Fn(&Source<'_>) -> Option<FullChat>) -> Value {
     let body = super::scan::ScannedBody::new(body.to_string().into()).unwrap();
     let cache = super::source::PartCache::new(1 << 30);
-    let read = || read(&Source::new(&body, &cache, cairn_tokens::Digest::default())).map(|chat| chat.to_body());
+    let read = || read(&Source::new(&body, &cache, cairn_tokens::Scope::default())).map(|chat| chat.to_body());
     let cold = read();
     assert_eq!(read(), cold);
     cold.map(Value::Object).unwrap_or_default()

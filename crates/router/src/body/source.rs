@@ -7,21 +7,21 @@ use std::cell::Cell;
 use std::hash::Hash;
 use std::sync::Arc;
 
-use cairn_tokens::{Cache, Digest};
+use cairn_tokens::{Cache, Digest, Scope};
 use serde_json::Value;
 use smallvec::SmallVec;
 
 use super::part::{Part, PartKind, Parts, Role};
 use super::scan::{ScannedBody, tree};
 
-/// The results of steps, for all pools and tenants.
+/// The results of steps, for all pools and tenants. The encoders keep their token ids in it too.
 pub(crate) type PartCache = Cache<Converted>;
 
 /// A body whose chat is being read.
 pub(crate) struct Source<'a> {
     pub body: &'a ScannedBody,
     cache: &'a PartCache,
-    scope: Digest,
+    scope: Scope,
     /// The conversation is read up to this number of items.
     items_max: usize,
     /// Length of the texts in the parts that weren't cached, in bytes.
@@ -55,7 +55,7 @@ pub(crate) struct Converted {
 
 impl<'a> Source<'a> {
     /// Only bodies with the same `scope` share parts.
-    pub(crate) fn new(body: &'a ScannedBody, cache: &'a PartCache, scope: Digest) -> Self {
+    pub(crate) fn new(body: &'a ScannedBody, cache: &'a PartCache, scope: Scope) -> Self {
         Self {
             body,
             cache,
@@ -102,7 +102,7 @@ impl<'a> Source<'a> {
         Step {
             source: self,
             kind,
-            name: self.scope.then_value(&(kind, name, settings)),
+            name: self.scope.digest().then_value(&(kind, name, settings)),
         }
     }
 }
@@ -180,7 +180,12 @@ impl Step<'_> {
         // One image would evict the texts of many conversations.
         if !parts().any(|part| part.has_item) {
             let bytes = parts().map(|part| part.size.memory_bytes).sum::<usize>();
-            cache.insert(key, converted.clone(), bytes + 2 * size_of::<Converted>());
+            cache.insert(
+                self.source.scope,
+                key,
+                converted.clone(),
+                bytes + 2 * size_of::<Converted>(),
+            );
         }
         converted
     }

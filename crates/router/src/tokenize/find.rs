@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cairn_tokens::{LoadOptions, ModelTokens};
+use cairn_tokens::{LoadOptions, ModelTokens, Shared};
 
 use crate::config::{PoolConfig, read_template};
 use crate::model_files::hub::{Hub, Repository, SCHEME};
@@ -104,15 +104,24 @@ pub(super) fn load(place: &Place, options: LoadOptions) -> Result<ModelTokens, S
     loaded.map_err(|error| error.to_string())
 }
 
-/// Checks that this host can load the tokenizer that a section names, with its template. That may need a download.
-pub(crate) async fn check(pool: PoolConfig, hub: Arc<Hub>) -> Result<(), String> {
+/// Loads the tokenizer that a section names, with its template. That may need a download.
+pub(super) async fn load_named(pool: PoolConfig, hub: Arc<Hub>, shared: Arc<Shared>) -> Result<ModelTokens, String> {
     let (name, caches) = (pool.tokenizer.clone(), Arc::clone(&hub));
     let located = tokio::task::spawn_blocking(move || locate(&name, None, &[], &caches)).await;
     let place = match located.map_err(|error| error.to_string())? {
         Ok(place) => place,
         Err(repositories) => download(&repositories, &hub).await?,
     };
-    let loaded = tokio::task::spawn_blocking(move || load(&place, options_of(&pool)?).map(drop)).await;
+    let loaded = tokio::task::spawn_blocking(move || {
+        load(
+            &place,
+            LoadOptions {
+                shared,
+                ..options_of(&pool)?
+            },
+        )
+    })
+    .await;
     loaded.map_err(|error| error.to_string())?
 }
 

@@ -4,12 +4,11 @@ mod pace;
 mod requests;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
-use cairn_tokens::Digest;
+use cairn_tokens::{Cache, Digest, Scope};
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -25,10 +24,8 @@ use pace::Pace;
 use requests::Question;
 pub(crate) use requests::{Original, questions};
 
-/// Maximum number of cached inputs.
-const CACHED_INPUTS_MAX: usize = 4_096;
-/// Maximum number of cached ids of all inputs together.
-const CACHED_IDS_MAX: usize = 8 << 20;
+/// Maximum memory of the cached ids. A prompt of up to 260,000 tokens fits.
+const CACHE_BYTES: usize = 32 << 20;
 /// Maximum number of engines whose endpoints and speed are remembered.
 const ENGINES_MAX: usize = 16_384;
 /// Time after which an endpoint that an engine lacked is tried again: it may have restarted with other flags.
@@ -42,18 +39,12 @@ const HARMONY_START: [u32; 3] = [200_006, 17_360, 200_008];
 pub(crate) struct EngineTokenizer {
     upstream: Upstream,
     metrics: Metrics,
-    cache: Mutex<Cache>,
+    /// The ids of each prompt of an input.
+    cache: Cache<Vec<Vec<u32>>>,
     /// By URL.
     engines: Mutex<HashMap<String, Known>>,
     /// Counts queries, so that engines take turns.
     turn: AtomicUsize,
-}
-
-#[derive(Default)]
-struct Cache {
-    by_input: HashMap<Digest, Arc<Vec<Vec<u32>>>>,
-    /// Number of ids in `by_input`.
-    ids: usize,
 }
 
 /// The results of earlier queries to an engine.
@@ -92,7 +83,7 @@ impl EngineTokenizer {
         Self {
             upstream,
             metrics,
-            cache: Mutex::default(),
+            cache: Cache::new(CACHE_BYTES),
             engines: Mutex::default(),
             turn: AtomicUsize::new(0),
         }
@@ -105,7 +96,7 @@ impl EngineTokenizer {
         pool: &Pool,
         input: Option<&EncodeInput>,
         original: Option<&Original>,
-        scope: Digest,
+        scope: Scope,
         budget: Budget,
     ) -> Option<Vec<Vec<u32>>> {
         // Engines of different types may return different ids, so no engine speaks for the pool. The ids of an image
@@ -117,8 +108,8 @@ impl EngineTokenizer {
         let original = original.filter(|original| self.with_known(engine, |known| known.may_have(original.path())));
         let questions = questions(pool, engine, input, original);
         let key = cache_key(scope, pool.variant, &questions);
-        if let Some(found) = self.cache.lock().by_input.get(&key) {
-            return Some(found.as_ref().clone());
+        if let Some(found) = self.cache.read(key, Vec::clone) {
+            return Some(found);
         }
         let query = async {
             let mut prompts = Vec::new();
@@ -130,14 +121,14 @@ impl EngineTokenizer {
         let bodies = questions.iter().filter_map(|question| question.first());
         let usual = pace::usual(budget, bodies.map(|(_, body)| body.len()).sum());
         let started = Instant::now();
-        let limit = self.with_known(engine, |known| known.pace.limit(usual));
+        let limit = self.with_known(engine, |known| known.pace.limit(budget, usual));
         let Ok(answer) = tokio::time::timeout(limit, query).await else {
             self.with_known(engine, |known| known.pace.timed_out(Instant::now()));
             return None;
         };
         let prompts = answer.ok()?;
         self.with_known(engine, |known| known.pace.answered(usual, started.elapsed()));
-        self.store(key, &prompts);
+        self.store(scope, key, &prompts);
         Some(prompts)
     }
 
@@ -175,18 +166,15 @@ impl EngineTokenizer {
         read(engines.entry(engine.url.clone()).or_default())
     }
 
-    fn store(&self, key: Digest, prompts: &[Vec<u32>]) {
-        let ids: usize = prompts.iter().map(Vec::len).sum();
-        let mut cache = self.cache.lock();
-        if cache.by_input.len() >= CACHED_INPUTS_MAX || cache.ids + ids > CACHED_IDS_MAX {
-            // Clearing everything is simple, and costs one more query for each input that is still in use.
-            cache.by_input.clear();
-            cache.ids = 0;
+    fn store(&self, scope: Scope, key: Digest, prompts: &[Vec<u32>]) {
+        let ids_bytes: usize = prompts.iter().map(|ids| size_of_val(&ids[..])).sum();
+        if self
+            .cache
+            .insert(scope, key, prompts.to_vec(), size_of_val(prompts) + ids_bytes)
+        {
             let reason = "asked_tokens";
             self.metrics.bounded.get_or_create(&Reason { reason }).inc();
         }
-        cache.ids += ids;
-        cache.by_input.insert(key, Arc::new(prompts.to_vec()));
     }
 
     /// The token ids of one prompt, from the first endpoint that returns ids.
@@ -253,8 +241,8 @@ pub(crate) fn any_healthy(pool: &Pool, engine_type: Option<EngineType>) -> Optio
     Some(&worker.engine)
 }
 
-fn cache_key(scope: Digest, variant: u64, questions: &[Question]) -> Digest {
-    let mut key = scope.then_value(&variant);
+fn cache_key(scope: Scope, variant: u64, questions: &[Question]) -> Digest {
+    let mut key = scope.digest().then_value(&variant);
     for (path, body) in questions.iter().filter_map(|question| question.first()) {
         key = key.then(path.as_bytes()).then(body.as_bytes());
     }

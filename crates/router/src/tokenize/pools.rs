@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use cairn_tokens::{Digest, ModelTokens};
+use cairn_tokens::{ModelTokens, Scope, Shared};
 use dashmap::DashMap;
 
 use crate::body::PartCache;
@@ -11,7 +11,9 @@ use crate::config::PoolConfig;
 use crate::error::ApiError;
 use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::pool::Pool;
+use crate::model_files::hub::Hub;
 use crate::tokenize::audit::{Audit, Check, Source};
+use crate::tokenize::checked::Checked;
 use crate::tokenize::engine_check;
 use crate::tokenize::from_engine::{EngineTokenizer, Original};
 use crate::tokenize::{
@@ -25,22 +27,29 @@ pub(crate) struct Tokenizers {
     engine: Arc<EngineTokenizer>,
     budget: Budget,
     encoders: Arc<Encoders>,
-    /// The messages and tools that requests have had.
-    pub parts: PartCache,
+    checked: Checked,
+    /// The messages, tools and token ids that requests have had.
+    pub parts: Arc<PartCache>,
 }
 
 impl Tokenizers {
-    /// No tokenizer is loaded yet. The caches of parts and of token ids take at most `cache_bytes` together.
+    /// No tokenizer is loaded yet. Parts and token ids take at most `cache_bytes` together.
     pub(crate) fn new(budget: Budget, engine: EngineTokenizer, cache_bytes: usize) -> Self {
-        // A byte of an agent's text takes about five bytes as a part, and one as token ids.
-        let ids_bytes = cache_bytes / 6;
+        let parts = Arc::new(PartCache::new(cache_bytes));
+        let shared = Shared::with_cache(Arc::clone(&parts));
         Self {
             by_pool: DashMap::new(),
             engine: Arc::new(engine),
             budget,
-            encoders: Encoders::new(ids_bytes),
-            parts: PartCache::new(cache_bytes - ids_bytes),
+            checked: Checked::new(Arc::clone(&shared)),
+            encoders: Encoders::new(shared),
+            parts,
         }
+    }
+
+    /// Checks that this host can load the tokenizers of these sections. An error names the section.
+    pub(crate) async fn check(&self, pools: &[PoolConfig], hub: &Arc<Hub>) -> Result<(), String> {
+        self.checked.check(pools, hub).await
     }
 
     /// The tokenizer of a pool, which may not be loaded yet.
@@ -53,28 +62,34 @@ impl Tokenizers {
         PoolTokenizer::new(Arc::clone(&self.encoders))
     }
 
-    /// Keeps a tokenizer for each of these variants, and no other. A new variant starts with a tokenizer of the same
-    /// pool. Changed settings need a new tokenizer.
+    /// Keeps a tokenizer for each of these variants, and no other.
     pub(crate) fn follow<'a>(&self, variants: impl Iterator<Item = &'a Arc<Pool>>) {
         let mut kept = HashSet::new();
         for pool in variants {
             let fits = |settings: &PoolConfig| settings.tokenizes_like(&pool.settings);
             if kept.insert(pool.variant) && !self.by_pool.get(&pool.variant).is_some_and(|entry| fits(&entry.2)) {
-                let mut others = self
-                    .by_pool
-                    .iter()
-                    .filter(|entry| entry.0 == pool.name && fits(&entry.2));
-                let inherited = others
-                    .find_map(|entry| entry.1.inherited())
-                    .unwrap_or_else(|| self.unloaded());
-                drop(others);
+                let first = self.first_of(pool).unwrap_or_else(|| self.unloaded());
                 self.by_pool.insert(
                     pool.variant,
-                    (pool.name.clone(), Arc::new(inherited), Arc::clone(&pool.settings)),
+                    (pool.name.clone(), Arc::new(first), Arc::clone(&pool.settings)),
                 );
             }
         }
         self.by_pool.retain(|variant, _| kept.contains(variant));
+    }
+
+    /// The tokenizer that a variant starts with: its own if only template settings have changed, or else that of another variant.
+    fn first_of(&self, pool: &Pool) -> Option<PoolTokenizer> {
+        let own = self.by_pool.get(&pool.variant).map(|entry| entry.value().clone());
+        if let Some((_, tokenizer, settings)) = own
+            && settings.tokenizer == pool.settings.tokenizer
+        {
+            return tokenizer.with_settings(&pool.settings);
+        }
+        self.by_pool
+            .iter()
+            .filter(|entry| entry.0 == pool.name && entry.2.tokenizes_like(&pool.settings))
+            .find_map(|entry| entry.1.inherited())
     }
 
     /// All loaded tokenizers with pool names.
@@ -85,10 +100,10 @@ impl Tokenizers {
             .collect()
     }
 
-    /// Whether a text of this size is encoded on a blocking thread.
+    /// Whether a text of this size is encoded on a blocking thread, whoever sends it.
     pub(crate) fn needs_thread(&self, pool: &Pool, bytes: usize) -> bool {
         let tokens = self.of(pool).get();
-        tokens.is_some_and(|tokens| bytes > inline_bytes(&tokens))
+        tokens.is_some_and(|tokens| bytes > inline_bytes(&tokens, Scope::default()))
     }
 
     /// The number of long prompts that are encoded at once: by the router's threads, or else by the engines.
@@ -166,7 +181,7 @@ impl Tokenizers {
     }
 
     /// The tokens of a body that the router can't convert to a chat, if an engine can render the body.
-    pub(crate) async fn render(&self, pool: &Pool, original: &Original, scope: Digest) -> Option<Tokens> {
+    pub(crate) async fn render(&self, pool: &Pool, original: &Original, scope: Scope) -> Option<Tokens> {
         let prompts = self
             .engine
             .encode(pool, None, Some(original), scope, self.budget)

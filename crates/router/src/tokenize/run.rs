@@ -1,17 +1,14 @@
 //! Encodes one input with a tokenizer.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use cairn_tokens::{ChatRequest, ChatRules, Digest, ModelTokens, Prompt, PromptEnd, Terms};
+use cairn_tokens::{ChatRequest, ChatRules, ModelTokens, Prompt, PromptEnd, Scope, Terms};
 
 use super::input::EncodeInput;
 use super::kinds::{Kinds, variants};
 use super::tokens::{Degraded, Tokens};
 use crate::fleet::chat_rules::RuleSet;
-
-/// Largest time budget of one request, however long the text is.
-pub(super) const BUDGET_MAX: Duration = Duration::from_secs(2);
 
 /// The template or the tokenizer failed. The message may quote the prompt, and so is dropped; the engine's response
 /// names the error.
@@ -31,7 +28,7 @@ pub(super) struct Encode {
     pub tokens: Arc<ModelTokens>,
     pub input: Arc<EncodeInput>,
     pub plan: Plan,
-    pub scope: Digest,
+    pub scope: Scope,
     pub deadline: Instant,
 }
 
@@ -47,16 +44,13 @@ impl Encode {
     }
 }
 
-/// Token ids of `input`, without the configured budget. `None` if the template or the tokenizer fails.
+/// Token ids of a sample, however long they take. `None` if the template or the tokenizer fails.
 pub(crate) fn ids(tokens: &ModelTokens, input: &EncodeInput, rules: RuleSet) -> Option<Vec<Vec<u32>>> {
     let plan = Plan {
         rules,
         doubtful: Kinds::default(),
     };
-    let deadline = Instant::now() + BUDGET_MAX;
-    let found = run(tokens, input, plan, Digest::default(), &mut |_| {
-        Instant::now() < deadline
-    });
+    let found = run(tokens, input, plan, Scope::default(), &mut |_| true);
     found.ok().map(|found| found.prompts)
 }
 
@@ -65,7 +59,7 @@ pub(super) fn run(
     tokens: &ModelTokens,
     input: &EncodeInput,
     plan: Plan,
-    scope: Digest,
+    scope: Scope,
     keep_going: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Tokens, EncodeFailed> {
     let mut terms = Terms { scope, keep_going };

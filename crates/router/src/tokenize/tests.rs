@@ -4,14 +4,46 @@ use super::*;
 
 /// More than any of these tests needs, also on a busy machine.
 const BUDGET: Budget = Budget {
-    base: BUDGET_MAX,
+    base: Duration::from_secs(60),
     per_kib: Duration::ZERO,
 };
 
 fn embedded() -> PoolTokenizer {
-    let tokenizer = PoolTokenizer::new(Encoders::new(64 << 20));
+    let tokenizer = PoolTokenizer::new(Encoders::new(Shared::new(64 << 20)));
     tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
     tokenizer
+}
+
+#[test]
+fn only_the_time_for_long_texts_is_capped() {
+    let tokenizer = PoolTokenizer::new(Encoders::new(Shared::new(0)));
+    let limit_ms = |base_ms: u64, kib: usize| {
+        let budget = Budget {
+            base: Duration::from_millis(base_ms),
+            per_kib: Duration::from_millis(1),
+        };
+        tokenizer.limit_for(kib << 10, budget).as_millis()
+    };
+    assert_eq!([limit_ms(50, 100), limit_ms(50, 9_000)], [150, 2_000]);
+    assert_eq!([limit_ms(30_000, 0), limit_ms(30_000, 9_000)], [30_000; 2]);
+}
+
+#[test]
+fn changed_template_settings_apply_without_a_load() {
+    let tokenizer = embedded();
+    let mut pool = PoolConfig {
+        chat_template: "file".into(),
+        template_text: Some("{{ greeting }}".into()),
+        ..toml::from_str("default_chat_template_kwargs.greeting = 'hello'").unwrap()
+    };
+    let tokens = tokenizer.with_settings(&pool).unwrap().get().unwrap();
+    let body = serde_json::json!({"messages": [{"role": "user", "content": "a"}]});
+    let request = cairn_tokens::ChatRequest::from_body(&body).unwrap();
+    assert_eq!(tokens.render_chat(&request).unwrap().text, "hello");
+    assert_eq!(tokenizer.encoders.shared.built(), 1);
+
+    pool.template_text = Some("{% if".into());
+    assert!(tokenizer.with_settings(&pool).is_none());
 }
 
 #[tokio::test]

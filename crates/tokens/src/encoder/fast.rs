@@ -1,11 +1,13 @@
 //! The fast encoder: `fastokens`, with a shortcut for tokenizers that split digits off first.
 
+use super::private::Private;
 use crate::Token;
 use crate::segments::Splitter;
 use fastokens::AddedTokenPolicy;
 use serde_json::Value;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use tokenizers::Tokenizer;
 
 /// `fastokens` adds each new word to a table of the thread, and doubles that table up to 140 MiB. A new word has at least two ids.
 /// So the words of this many ids still fit into the first table of a vocabulary with 150,000 entries.
@@ -16,9 +18,19 @@ thread_local! {
     static COMPUTED: Cell<usize> = const { Cell::new(0) };
 }
 
+/// Whether the words of a text may enter the library's tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Words {
+    /// They may, and so later texts with these words are quicker.
+    Shared,
+    /// The text neither reads nor changes those tables.
+    Private,
+}
+
 /// Encodes the segments of one splitter.
 pub(super) struct Fast {
     tokenizer: fastokens::Tokenizer,
+    private: Private,
     /// Which added tokens the encoder looks for in a segment.
     added: AddedTokenPolicy,
     /// Whether `tokenizer` lacks the file's first step, which makes each digit a piece of its own.
@@ -33,6 +45,7 @@ impl Fast {
             .map_err(|_| "the fast encoder panicked while it was built".to_owned())?
             .map_err(|e| e.to_string())?;
         Ok(Self {
+            private: Private::new(&tokenizer),
             tokenizer,
             added: match splitter.removes_added_tokens() {
                 true => AddedTokenPolicy::None,
@@ -43,12 +56,20 @@ impl Fast {
     }
 
     /// Encodes a segment; `None` on failure.
-    pub fn encode(&self, segment: &str) -> Option<Vec<Token>> {
+    pub fn encode(&self, segment: &str, words: Words, reference: &Tokenizer) -> Option<Vec<Token>> {
+        let encode_piece = |text: &str| match words {
+            Words::Shared => self.tokenizer.encode_with_policy(text, false, self.added).ok(),
+            Words::Private => self.private.encode(text, &self.tokenizer, reference),
+        };
         let encode = || match self.splits_digits {
-            true => self.encode_around_digits(segment),
-            false => self.encode_piece(segment),
+            true => self.encode_around_digits(segment, encode_piece),
+            false => encode_piece(segment),
         };
         let ids = catch_unwind(AssertUnwindSafe(encode)).ok()??;
+        if words == Words::Private {
+            return Some(ids);
+        }
+
         COMPUTED.set(COMPUTED.get() + ids.len());
         if COMPUTED.get() > IDS_PER_TABLE {
             COMPUTED.set(0);
@@ -58,24 +79,24 @@ impl Fast {
         Some(ids)
     }
 
-    fn encode_around_digits(&self, text: &str) -> Option<Vec<Token>> {
+    fn encode_around_digits(
+        &self,
+        text: &str,
+        encode_piece: impl Fn(&str) -> Option<Vec<Token>>,
+    ) -> Option<Vec<Token>> {
         let mut ids = Vec::with_capacity(text.len() / 2);
         let mut from = 0;
         for (at, digit) in text.match_indices(char::is_numeric) {
-            ids.extend(self.encode_piece(&text[from..at])?);
+            ids.extend(encode_piece(&text[from..at])?);
             // The tokenizer would make the same of an ASCII digit, in ten times as long.
             match self.tokenizer.token_to_id(digit).filter(|_| digit.is_ascii()) {
                 Some(id) => ids.push(id),
-                None => ids.extend(self.encode_piece(digit)?),
+                None => ids.extend(encode_piece(digit)?),
             }
             from = at + digit.len();
         }
-        ids.extend(self.encode_piece(&text[from..])?);
+        ids.extend(encode_piece(&text[from..])?);
         Some(ids)
-    }
-
-    fn encode_piece(&self, text: &str) -> Option<Vec<Token>> {
-        self.tokenizer.encode_with_policy(text, false, self.added).ok()
     }
 }
 

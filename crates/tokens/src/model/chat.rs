@@ -152,7 +152,7 @@ impl ModelTokens {
         self.harmony.is_some()
     }
 
-    fn chat(&self, request: &ChatRequest<'_>, terms: Option<&mut Terms<'_>>) -> Result<Prompt, ChatError> {
+    fn chat(&self, request: &ChatRequest<'_>, mut terms: Option<&mut Terms<'_>>) -> Result<Prompt, ChatError> {
         if let (ChatRules::Vllm, Some(marks)) = (request.rules, &self.harmony) {
             let marks = marks.as_ref().map_err(|()| ChatError::NoTemplate)?;
             return self.harmony(request, marks, terms);
@@ -167,24 +167,26 @@ impl ModelTokens {
         let text = &rendered.text;
         let special = request.add_special_tokens && request.rules == ChatRules::Vllm;
         let mut prompt = match rendered.known_bytes {
-            None if !marks.list.is_empty() => self.encode_marked(text, &marks, special, terms)?,
-            None => self.encode(text, text.len(), special, terms)?,
+            None if !marks.list.is_empty() => self.encode_marked(text, &marks, special, terms.as_deref_mut())?,
+            None => self.encode(text, text.len(), special, terms.as_deref_mut())?,
             Some(known) => {
                 let safe = self.vocabulary.splitter.safe_prefix(text, known);
-                let mut prompt = self.encode(text, safe, special, terms)?;
+                let mut prompt = self.encode(text, safe, special, terms.as_deref_mut())?;
                 if prompt.end != PromptEnd::Budget {
                     prompt.end = PromptEnd::Media;
                 }
                 prompt
             }
         };
-        if prompt.end == PromptEnd::Whole {
-            if !rendered.appended.is_empty() {
-                prompt.ids.extend(self.encode_prompt(&rendered.appended, false)?);
-            }
-            if let Some(truncate) = request.truncate.filter(|_| request.rules == ChatRules::Vllm) {
-                truncate.apply(&mut prompt.ids);
-            }
+        if prompt.end == PromptEnd::Whole && !rendered.appended.is_empty() {
+            let appended = self.encode(&rendered.appended, rendered.appended.len(), false, terms)?;
+            prompt.ids.extend(appended.ids);
+            prompt.end = appended.end;
+        }
+        if prompt.end == PromptEnd::Whole
+            && let Some(truncate) = request.truncate.filter(|_| request.rules == ChatRules::Vllm)
+        {
+            truncate.apply(&mut prompt.ids);
         }
         Ok(prompt)
     }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use cairn_testkit::assert_contains;
-use cairn_tokens::{Digest, LoadOptions, ModelTokens, Pipeline, Shared, Terms};
+use cairn_tokens::{LoadOptions, ModelTokens, Pipeline, Scope, Shared, Terms};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tokenizers::Tokenizer;
@@ -148,6 +148,14 @@ fn load(file: &Value) -> (ModelTokens, Tokenizer) {
     )
 }
 
+fn encode_for(tenant: &str, tokens: &ModelTokens, text: &str) -> Vec<u32> {
+    let mut terms = Terms {
+        scope: Scope::of(Some(tenant)),
+        keep_going: &mut |_| true,
+    };
+    tokens.encode_prompt_within(text, false, &mut terms).unwrap().ids
+}
+
 /// Text fragments whose combinations are difficult for tokenizers.
 fn fragment() -> impl Strategy<Value = String> {
     let fixed = prop::sample::select(vec![
@@ -242,6 +250,7 @@ fn ids_match_reference_encoder_for_all_tokenizer_kinds() {
                 expect,
                 "{name}, cached: {text:?}"
             );
+            assert_eq!(encode_for("a", &ours, text), expect, "{name}, of a tenant: {text:?}");
         };
         let config = ProptestConfig {
             cases: 12,
@@ -366,6 +375,46 @@ fn only_equal_tokenizers_share_a_vocabulary_and_ids() {
 }
 
 #[test]
+fn entry_that_merges_do_not_build_is_no_word() {
+    let mut file = embedded_file();
+    file["added_tokens"] = json!([]);
+    let vocabulary = file["model"]["vocab"].as_object_mut().unwrap();
+    let id = vocabulary.len();
+    vocabulary.insert("zqzq".into(), id.into());
+    for ignores_merges in [false, true] {
+        file["model"]["ignore_merges"] = ignores_merges.into();
+        let (ours, reference) = load(&file);
+        let expect = reference.encode("zqzq", false).unwrap().get_ids().to_vec();
+        assert_eq!((ours.pipeline(), expect.len() == 1), (Pipeline::Fast, ignores_merges));
+        assert_eq!(encode_for("a", &ours, "zqzq"), expect);
+    }
+}
+
+#[test]
+fn other_options_keep_the_vocabulary() {
+    let shared = Shared::new(0);
+    let options = |template: &str| LoadOptions {
+        chat_template: Some(template.to_owned()),
+        shared: shared.clone(),
+        ..LoadOptions::default()
+    };
+    assert!(ModelTokens::embedded_with(options("{% if")).is_err());
+    assert_eq!(shared.built(), 0);
+
+    let first = ModelTokens::embedded_with(options("a")).unwrap();
+    let second = first.with_options(options("b{{ eos_token }}")).unwrap();
+    assert_ne!(first.fingerprint(), second.fingerprint());
+    drop(first);
+    let loaded = ModelTokens::embedded_with(options("b{{ eos_token }}")).unwrap();
+    let ids = |tokens: &ModelTokens| tokens.encode_template(&serde_json::Map::new()).unwrap();
+    assert_eq!(
+        (ids(&second), second.fingerprint()),
+        (ids(&loaded), loaded.fingerprint())
+    );
+    assert_eq!(shared.built(), 1);
+}
+
+#[test]
 fn shared_prefix_is_served_from_cache() {
     let tokens = ModelTokens::embedded().unwrap();
     let system = "You are a careful assistant who reads all of the rules first. ".repeat(500);
@@ -400,7 +449,7 @@ fn budget_stops_encoding_and_returns_partial_ids() {
         calls <= 10
     };
     let mut terms = Terms {
-        scope: Digest::default(),
+        scope: Scope::default(),
         keep_going: &mut stop,
     };
     let part = tokens.encode_prompt_within(&text, false, &mut terms).unwrap();
@@ -418,7 +467,7 @@ fn budget_stops_encoding_and_returns_partial_ids() {
 fn encoding_stops_before_a_huge_word() {
     let tokens = ModelTokens::embedded().unwrap();
     let mut terms = Terms {
-        scope: Digest::default(),
+        scope: Scope::default(),
         keep_going: &mut |_| true,
     };
     let text = format!("Some words<|im_end|>{}", "acgt".repeat(20_000));

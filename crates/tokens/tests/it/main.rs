@@ -10,3 +10,4 @@ mod harmony;
 mod plain;
 mod rendered;
 mod sglang;
+mod tenants;

@@ -210,7 +210,7 @@ impl Reader<'_> {
     fn source(&self, converters: &Converters<'_>) -> Source<'_> {
         // A part keeps one form for a template, so other templates and rules get parts of their own.
         let rendering = (converters.tokens.map(ModelTokens::fingerprint), converters.rules);
-        Source::new(self.body, &self.tokenizers.parts, self.job.scope.then_value(&rendering))
+        Source::new(self.body, &self.tokenizers.parts, self.job.scope.within(&rendering))
     }
 
     /// The text that policies read of a chat that only the pool's engines can render: that of vLLM's form if there is one, and

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cairn_routing::Micros;
-use cairn_tokens::Digest;
+use cairn_tokens::Scope;
 use http::{HeaderMap, HeaderName};
 
 use super::hints::{affinity, session};
@@ -194,7 +194,7 @@ impl Preparer {
             tenant,
             memory,
             job: Job {
-                scope: scope_of(tenant, &parsed.salt).then_value(&reading.unchecked_keys),
+                scope: scope_of(tenant, &parsed.salt, reading.unchecked_keys),
                 tokens_max: if truncates { None } else { max },
                 can_wait: has_backlog,
             },
@@ -280,8 +280,12 @@ impl Parsed {
 
 /// Whose cached messages and token ids a request may use. A hit shortens the TTFT, so like an engine's cache, the router's keeps
 /// tenants and salts apart.
-fn scope_of(tenant: Option<&str>, salt: &str) -> Digest {
-    Digest::default().then_value(&(tenant, salt))
+fn scope_of(tenant: Option<&str>, salt: &str, unchecked_keys: [&[u8]; 2]) -> Scope {
+    let scope = Scope::of(tenant);
+    if salt.is_empty() && unchecked_keys.iter().all(|key| key.is_empty()) {
+        return scope;
+    }
+    scope.within(&(salt, unchecked_keys))
 }
 
 /// Whether a prompt and its longest output leave no token of the context. Only the engine knows whether it shortens the output instead.
@@ -314,7 +318,11 @@ mod tests {
             (Some("aa"), ""),
             (Some(""), ""),
         ];
-        let scopes = senders.map(|(tenant, salt)| scope_of(tenant, salt));
+        let scopes = senders.map(|(tenant, salt)| scope_of(tenant, salt, Default::default()).digest());
         assert_eq!(std::collections::HashSet::from(scopes).len(), senders.len());
+
+        // Only the default scope uses the encoder's tables of words.
+        assert_eq!(scope_of(None, "", Default::default()), Scope::default());
+        assert_ne!(scope_of(None, "", [b"", b"key"]), Scope::default());
     }
 }

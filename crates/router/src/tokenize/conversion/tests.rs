@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cairn_facts::ReasoningParser;
-use cairn_tokens::{ChatRequest, Digest, EMBEDDED_FILES, LoadOptions, Shared, Terms};
+use cairn_tokens::{ChatRequest, EMBEDDED_FILES, LoadOptions, Scope, Shared, Terms};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::Value;
@@ -69,7 +69,7 @@ fn templates() -> Vec<String> {
 
 /// The caches of a router, and a model.
 struct Router {
-    parts: PartCache,
+    parts: Arc<PartCache>,
     tokens: ModelTokens,
 }
 
@@ -91,7 +91,7 @@ impl Router {
             ..LoadOptions::default()
         };
         Self {
-            parts: PartCache::new(part_bytes),
+            parts: Arc::new(PartCache::new(part_bytes)),
             tokens: ModelTokens::embedded_with(options).unwrap(),
         }
     }
@@ -109,7 +109,7 @@ impl Router {
             tokens: Some(&self.tokens),
         };
         let body = ScannedBody::new(body.to_string().into()).unwrap();
-        let scope = Digest::default().then(tenant.as_bytes());
+        let scope = Scope::of(Some(tenant));
         let chat = converters.chat(endpoint, &Source::new(&body, &self.parts, scope))?;
 
         let mut encoded_bytes = 0;
@@ -195,6 +195,28 @@ fn equal_messages_are_not_the_same() {
     };
     assert!(ids("messages[0] is sameas false").is_some());
     assert_eq!(ids("messages[0] is sameas(messages[1])"), None);
+}
+
+#[test]
+fn tiny_messages_of_one_tenant_leave_anothers_turns_cached() {
+    let parts = Arc::new(PartCache::new(8 << 20));
+    let mut router = Router::new(EMBEDDED_FILES[2].1, &Shared::with_cache(Arc::clone(&parts)), 0);
+    router.parts = parts;
+    let mut session = Session::new(None, SmallRng::seed_from_u64(1));
+    (0..20).for_each(|_| session.add_step());
+    let serve = |tenant: &str, body: &Value| router.serve(Endpoint::Chat, ENGINES[0], tenant, body).unwrap();
+
+    serve("a", &session.body);
+    for request in 0..10 {
+        let message = |number| serde_json::json!({"role": "user", "content": format!("{request} {number}")});
+        serve(
+            "b",
+            &serde_json::json!({"messages": Vec::from_iter((0..1_000).map(message))}),
+        );
+    }
+    assert!(router.parts.stats().evicted > 5_000);
+    let turn = serve("a", &session.body);
+    assert_eq!((turn.new_bytes, turn.encoded_bytes), (0, 0));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use crate::tokenize::Budget;
-use crate::tokenize::run::BUDGET_MAX;
 
 /// Least time per KiB: twice the 1.7 ms that vLLM needs on an idle core.
 const PER_KIB_MIN: Duration = Duration::from_micros(3_400);
@@ -23,9 +22,8 @@ pub(super) fn usual(budget: Budget, bytes: usize) -> Duration {
     let kib = u32::try_from(bytes / 1024).unwrap_or(u32::MAX);
     let time = budget.per_kib.max(PER_KIB_MIN).saturating_mul(kib);
     budget
-        .base
-        .saturating_add(time)
-        .clamp(Duration::from_millis(1), BUDGET_MAX)
+        .cap(budget.base.saturating_add(time))
+        .max(Duration::from_millis(1))
 }
 
 /// The speed of one engine.
@@ -38,8 +36,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn limit(&self, usual: Duration) -> Duration {
-        usual.mul_f64(self.factor.max(1.0)).min(BUDGET_MAX)
+    pub(super) fn limit(&self, budget: Budget, usual: Duration) -> Duration {
+        budget.cap(usual.mul_f64(self.factor.max(1.0)))
     }
 
     pub(super) fn is_resting(&self, now: Instant) -> bool {
@@ -64,6 +62,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn long_budget_holds_for_engines() {
+        let budget = Budget {
+            base: Duration::from_secs(30),
+            per_kib: Duration::ZERO,
+        };
+        assert_eq!(Pace::default().limit(budget, usual(budget, 1 << 20)), budget.base);
+    }
+
+    #[test]
     fn limit_follows_the_engine_and_only_many_timeouts_give_it_a_rest() {
         let ms = Duration::from_millis;
         let budget = Budget {
@@ -74,13 +81,13 @@ mod tests {
         let mut pace = Pace::default();
         let now = Instant::now();
         pace.timed_out(now);
-        assert_eq!((pace.limit(ms(50)), pace.is_resting(now)), (ms(100), false));
+        assert_eq!((pace.limit(budget, ms(50)), pace.is_resting(now)), (ms(100), false));
         pace.answered(ms(50), ms(100));
-        assert_eq!(pace.limit(ms(50)), ms(300));
+        assert_eq!(pace.limit(budget, ms(50)), ms(300));
         (0..50).for_each(|_| pace.answered(ms(50), ms(5)));
-        assert_eq!(pace.limit(ms(50)), ms(50));
+        assert_eq!(pace.limit(budget, ms(50)), ms(50));
         (0..TIMEOUTS_MAX).for_each(|_| pace.timed_out(now));
-        assert_eq!(pace.limit(ms(50)), ms(800));
+        assert_eq!(pace.limit(budget, ms(50)), ms(800));
         assert!(pace.is_resting(now) && !pace.is_resting(now + REST));
     }
 }
