@@ -16,10 +16,10 @@ const STUDENT: [f64; 20] = [
 const POWER: f64 = 0.842;
 const PAIRS_ADVISED_MAX: usize = 100_000;
 
-/// Cairn's SLO attainment minus the rival's, as shares, with its 95 % interval.
+/// An SLO attainment, or Cairn's minus the rival's, as shares, with its 95 % interval.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Interval {
-    /// The measured difference.
+    /// The measured value.
     pub value: f64,
     /// The lower end.
     pub low: f64,

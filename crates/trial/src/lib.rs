@@ -2,6 +2,7 @@
 //!
 //! A [`Schedule`] says whose turn it is. A [`Trial`] counts the requests, watches the floor, and writes a [`Report`] at any time.
 //! [`Trial::standby`] is the last step, in which Cairn serves alone.
+//! [`Attainment`] has the same statistics for a load that `cairn bench live` plays through several routers.
 //! `cairn trial` and `cairn replay` use both. The crate does no I/O and reads no clock: times are milliseconds since the trial's start.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
@@ -14,6 +15,7 @@ mod floor;
 mod histogram;
 mod pace;
 mod peak;
+mod repeated_load;
 mod report;
 mod request;
 mod schedule;
@@ -29,6 +31,7 @@ pub use estimate::Interval;
 pub use floor::{Stop, StopCause};
 pub use histogram::Percentiles;
 pub use pace::Decoding;
+pub use repeated_load::Attainment;
 pub use report::{CarryOver, Exclusion, Group, MONTH_HOURS, PairResult, Report, Saving, Sides, TrialState};
 pub use request::{Outcome, Request};
 pub use schedule::{InvalidSchedule, Schedule, Side, Traffic, slice_length_ms};
