@@ -28,7 +28,7 @@ pub enum BenchCommand {
     Router(router::RouterBenchArgs),
     /// Time of one routing decision, while block changes are applied to the router's view.
     Decide(decide::DecideBenchArgs),
-    /// Cache hit rates of real router and engine processes on a trace, compared with `cairn replay` on the same trace.
+    /// Play a load through Cairn and other routers, on simulated engines or on your own, and compare with `cairn replay`.
     Live(Box<live::LiveBenchArgs>),
     /// Cairn's defaults against simple policies, on loads that are drawn from seeds and replayed in virtual time.
     Loads(loads::LoadsBenchArgs),

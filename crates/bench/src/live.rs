@@ -8,6 +8,8 @@
 //! | `hits` | `--trace` | Does `cairn replay` predict the hit rate? |
 //! | `compare` | `--compare` | How do other routers do on the same requests? |
 //! | `capacity` | `--users`, `--slo-ttft` | How many requests meet the SLOs? |
+//!
+//! With `--engine`, `proof` uses the same client on engines that already run.
 
 mod capacity;
 mod client;
@@ -22,6 +24,7 @@ mod markdown;
 mod outcome;
 mod paced;
 mod prompts;
+mod proof;
 mod ranks;
 mod setting;
 mod side_by_side;
@@ -36,8 +39,8 @@ use anyhow::bail;
 use cairn_cli::{TraceOptions, open_trace, output};
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_routing::PolicyConfig;
-use clap::Args;
 use clap::builder::ArgPredicate;
+use clap::{ArgGroup, Args};
 
 use self::engines::{EngineArgs, Engines};
 
@@ -50,12 +53,13 @@ const ENGINES_MAX: i64 = 64;
 
 /// Arguments of `cairn bench live`.
 #[derive(Args, Debug)]
+#[command(group(ArgGroup::new("comparison").args(["compare", "engine_urls"]).multiple(true)))]
 pub struct LiveBenchArgs {
     /// Request trace, with the same values as for `cairn replay`.
     #[arg(
         long,
         value_name = "FILE|synthetic:NAME",
-        required_unless_present = "compare",
+        required_unless_present_any = ["compare", "engine_urls"],
         conflicts_with = "compare"
     )]
     trace: Option<String>,
@@ -65,8 +69,8 @@ pub struct LiveBenchArgs {
     capacity: capacity::CapacityArgs,
     #[command(flatten)]
     engine: EngineArgs,
-    /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For
-    /// capacity, each may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client limits its
+    /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv; with --engine
+    /// kv,least-tokens]. For capacity, each may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client limits its
     /// open conversations to that number. With kv:envoy, requests go through the program envoy and the routers'
     /// endpoint pickers; with kv:envoy=metadata, in Istio's style. kv:target=MS:tpot=MS sets the TTFT and TPOT SLOs of
     /// the routers, as the default does with --slo-tpot. With kv:program=FILE, the routers run that build.
@@ -103,6 +107,7 @@ pub struct LiveBenchArgs {
     #[arg(long, value_name = "N")]
     requests: Option<NonZeroUsize>,
     /// Number of live runs per policy, each with new engines; the result is their mean, and with --compare or for capacity their median.
+    /// With --engine, the runs share the engines, and their requests count together.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RUNS_MAX)))]
     runs: u32,
     /// Fail if a request fails, or if a policy's live and replayed hit rates differ by more than this many percentage points.
@@ -111,6 +116,8 @@ pub struct LiveBenchArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    proof: proof::ProofArgs,
 }
 
 impl LiveBenchArgs {
@@ -134,6 +141,9 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
         bail!("--speed is {}; use a number above 0", args.speed);
     }
     let engines = Engines::new(&args.engine)?;
+    if args.proof.is_wanted()? {
+        return proof::run(args, &engines);
+    }
     if engines.prefill >= args.engines as usize {
         bail!("--prefill leaves no decode engine; raise --engines, which counts both roles");
     }

@@ -137,12 +137,39 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
 const VLLM_ROUTER: &str = "vllm-router";
 /// The policy of vLLM's router that follows KV events.
 const KV_AWARE: &str = "kv_aware";
+/// The setting with which that policy follows real vLLM. The router finds the event sockets itself, and busy engines need
+/// more than the default second to return a prompt's token ids.
+const KV_AWARE_FOR_VLLM: &str = "kv_aware:kv-aware-completion-history:prefix-preparation-timeout-ms=2000";
+/// What that policy needs of the engines, by the router's docs/load_balancing/kv_aware.md.
+pub const EVENTS_REMEDY: &str = "start each vLLM with VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES=0, --enable-scale-out, \
+     --prefix-caching-hash-algo sha256_cbor, and a \"topic\" of its own in --kv-events-config. The router also needs a CPU to \
+     spare. For other engines, use --compare vllm-router/cache_aware";
 /// The settings for the P/D mode of vLLM's router.
 const DISAGGREGATED_SETTINGS: &[&str] = &[
     "cache_aware:cache-threshold=0.7:balance-abs-threshold=16:decode-policy=power_of_two",
     "kv_aware:decode-policy=power_of_two",
     "sticky_least_loaded",
 ];
+
+/// How a cache-aware policy learns what the engines have cached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CacheView {
+    /// From their KV events.
+    Events,
+    /// From the requests that it has sent them.
+    Requests,
+}
+
+impl CacheView {
+    /// The view of another router with this setting; `None` if its policy isn't cache-aware.
+    pub fn of(setting: &str) -> Option<Self> {
+        match setting.split(':').next() {
+            Some(KV_AWARE) => Some(Self::Events),
+            Some("cache_aware") => Some(Self::Requests),
+            Some(_) | None => None,
+        }
+    }
+}
 
 /// A router that was found in its environment.
 #[derive(Clone, Debug)]
@@ -188,6 +215,26 @@ impl OtherRouter {
         }
     }
 
+    /// The one setting that is played on running engines, where each run costs GPU time.
+    pub fn proof_setting(&self) -> &'static [&'static str] {
+        match self.name {
+            VLLM_ROUTER => &[KV_AWARE_FOR_VLLM],
+            _ => &self.settings[..1],
+        }
+    }
+
+    /// Fails if the router needs more of engines than their URLs, with this `setting` or with its usual one.
+    pub fn check_for_running_engines(&self, setting: Option<&str>) -> anyhow::Result<()> {
+        let policy = setting.and_then(|setting| setting.split(':').next());
+        if self == DYNAMO || policy == Some(program_scheduling::POLICY) {
+            bail!(
+                "Dynamo and {VLLM_ROUTER}/{} aren't set up for --engine; compare with {VLLM_ROUTER}, sglang-router or smg",
+                program_scheduling::POLICY
+            );
+        }
+        Ok(())
+    }
+
     /// The arguments that name the engines and their roles.
     fn workers<'a>(&self, engines: &'a [String], prefill: usize) -> anyhow::Result<Vec<&'a str>> {
         let urls = engines.iter().map(String::as_str);
@@ -230,20 +277,13 @@ impl Installed {
         let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         let mut options = setting.split(':');
         let policy = options.next().unwrap_or_default();
-        let mut command = Command::new(self.bin.join(self.router.launch[0]));
-        command.args(&self.router.launch[1..]);
+        let mut command = self.command();
         let by_rank = self.router.by_rank(model.map_or(1, |model| model.timing.ranks))?;
         let model = model.with_context(|| format!("{policy} needs engines with KV events; use `cairn bench live`"));
         if self.router == DYNAMO {
             command.args(dynamo::prepare(dir.path(), policy, model?)?);
         } else {
-            command.args(["--host", "127.0.0.1", "--log-level", "error"]);
-            command.args([
-                "--prometheus-host",
-                "127.0.0.1",
-                "--prometheus-port",
-                &free_port()?.to_string(),
-            ]);
+            listen_on_loopback(&mut command)?;
             if policy == program_scheduling::POLICY {
                 command.args(program_scheduling::arguments(model?, &mut options));
             } else if policy == KV_AWARE {
@@ -254,9 +294,40 @@ impl Installed {
             }
         }
         command.args(by_rank).args(options.map(|option| format!("--{option}")));
-        command.args(workers).env("HF_HUB_OFFLINE", "1");
+        command.args(workers);
         RouterProcess::start(self.router.name, command, dir).await
     }
+
+    /// Starts the router in front of engines that the user has started. `serves` waits until its URL serves requests.
+    pub async fn start_in_front_of(
+        &self,
+        engines: &[String],
+        setting: &str,
+        serves: impl AsyncFnOnce(&str) -> anyhow::Result<()>,
+    ) -> anyhow::Result<RouterProcess> {
+        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let mut command = self.command();
+        listen_on_loopback(&mut command)?;
+        let mut options = setting.split(':');
+        command.args(["--policy", options.next().unwrap_or_default()]);
+        command.args(options.map(|option| format!("--{option}")));
+        command.args(self.router.workers(engines, 0)?);
+        RouterProcess::start_until(self.router.name, command, dir, serves).await
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new(self.bin.join(self.router.launch[0]));
+        command.args(&self.router.launch[1..]).env("HF_HUB_OFFLINE", "1");
+        command
+    }
+}
+
+/// Adds the options that all routers but Dynamo share.
+fn listen_on_loopback(command: &mut Command) -> anyhow::Result<()> {
+    command.args(["--host", "127.0.0.1", "--log-level", "error"]);
+    command.args(["--prometheus-host", "127.0.0.1"]);
+    command.args(["--prometheus-port", &free_port()?.to_string()]);
+    Ok(())
 }
 
 /// The options that name the engines' event sockets to vLLM's router.

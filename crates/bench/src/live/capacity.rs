@@ -47,23 +47,24 @@ pub struct CapacityArgs {
     users: Vec<u32>,
     /// Measure capacity: report the goodput for this SLO on the time to first token (TTFT), such as 5s [default with --users: 2s].
     #[arg(long, value_name = "TIME", value_parser = time)]
-    slo_ttft: Option<Micros>,
+    pub slo_ttft: Option<Micros>,
     /// SLO on the time per output token (TPOT), such as 50ms. Without --users, find the engines with which
     /// each router has an SLO attainment of 95 %, beginning at --engines.
     #[arg(long, value_name = "TIME", value_parser = time, requires = "slo_ttft")]
-    slo_tpot: Option<Micros>,
+    pub slo_tpot: Option<Micros>,
     /// With --slo-tpot, measure only the given number of engines.
     #[arg(long, requires = "slo_tpot")]
     no_sizing: bool,
     /// With --slo-tpot, don't stream. A response then has the time of both SLOs together.
     #[arg(long, requires = "slo_tpot")]
     no_stream: bool,
-    /// Time after which a measurement of capacity ends.
+    /// Time after which a measurement of capacity ends. With --engine, the time in which each run sends requests.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "150s", requires = "capacity")]
-    duration: Micros,
+    pub duration: Micros,
     /// Leave out the requests that have their first token within this time from the start, while queues still grow.
+    /// With --engine, leave out those that are sent within it [default: a sixth of the duration].
     #[arg(long, value_name = "TIME", value_parser = time, requires = "capacity")]
-    warmup: Option<Micros>,
+    pub warmup: Option<Micros>,
     /// Lengthen or shorten all prompts of a trace by one factor, to this mean number of tokens [default: as recorded].
     #[arg(long, value_name = "N", requires = "capacity", value_parser = value_parser!(u32).range(1..))]
     prompt_tokens: Option<u32>,

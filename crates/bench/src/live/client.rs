@@ -110,6 +110,11 @@ struct Run {
 
 /// Sends requests until all are served or the time is over.
 pub async fn run(plan: Plan) -> Log {
+    run_until(plan, std::future::pending()).await
+}
+
+/// Like [`run`], but `stop` can end it earlier.
+pub async fn run_until(plan: Plan, stop: impl Future<Output = ()>) -> Log {
     let run = Arc::new(Run {
         http: Client::plain(),
         gate: Semaphore::new(plan.gate.map_or(Semaphore::MAX_PERMITS, |width| width as usize)),
@@ -127,7 +132,10 @@ pub async fn run(plan: Plan) -> Log {
         }
     };
     // Requests that are cut off stay in the log.
-    let _ = timeout_at(plan.start + plan.duration + plan.grace, all).await;
+    tokio::select! {
+        _ = timeout_at(plan.start + plan.duration + plan.grace, all) => {}
+        () = stop => {}
+    }
     let end = plan.start.elapsed();
     Log {
         end,

@@ -121,20 +121,7 @@ pub struct Cluster {
 impl Cluster {
     /// Starts all processes and waits until the routers are ready.
     pub async fn start(shape: &Shape, front: &Front<'_>) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new()
-            .prefix("cairn-bench-live-")
-            .tempdir()
-            .context("cannot create a temporary directory")?;
-        let mut cluster = Self {
-            routers: Vec::new(),
-            engines: Vec::new(),
-            ranks: shape.timing.ranks,
-            other: None,
-            envoys: Vec::new(),
-            processes: Vec::new(),
-            paced: Vec::new(),
-            dir,
-        };
+        let mut cluster = Self::new(shape.timing.ranks)?;
         match cluster.start_all(shape, front).await {
             Ok(()) => Ok(cluster),
             Err(error) => {
@@ -144,11 +131,32 @@ impl Cluster {
         }
     }
 
+    /// Starts only Cairn, in front of engines that the user has started.
+    pub async fn in_front_of(engines: &[String], setting: &Setting, routers: u32) -> anyhow::Result<Self> {
+        let mut cluster = Self::new(1)?;
+        cluster.start_cairn(None, setting, routers, engines).await?;
+        Ok(cluster)
+    }
+
+    fn new(ranks: u32) -> anyhow::Result<Self> {
+        let dir = tempfile::Builder::new().prefix("cairn-bench-live-").tempdir();
+        Ok(Self {
+            routers: Vec::new(),
+            engines: Vec::new(),
+            ranks,
+            other: None,
+            envoys: Vec::new(),
+            processes: Vec::new(),
+            paced: Vec::new(),
+            dir: dir.context("cannot create a temporary directory")?,
+        })
+    }
+
     async fn start_all(&mut self, shape: &Shape, front: &Front<'_>) -> anyhow::Result<()> {
         let engines = self.start_engines(shape).await?;
         self.engines.clone_from(&engines);
         match front {
-            Front::Cairn(setting) => self.start_cairn(shape, setting, &engines).await,
+            Front::Cairn(setting) => self.start_cairn(Some(shape), setting, shape.routers, &engines).await,
             Front::Other { router, setting } => {
                 let router = router
                     .start(setting, &engines, shape.kind.prefill, Some(&shape.model))
@@ -181,7 +189,14 @@ impl Cluster {
         Ok(urls)
     }
 
-    async fn start_cairn(&mut self, shape: &Shape, setting: &Setting, engines: &[String]) -> anyhow::Result<()> {
+    /// `shape` is `None` for engines that the user has started. The agent then reads all facts from them.
+    async fn start_cairn(
+        &mut self,
+        shape: Option<&Shape>,
+        setting: &Setting,
+        routers: u32,
+        engines: &[String],
+    ) -> anyhow::Result<()> {
         let port = free_port()?;
         let index = format!(
             "cluster = \"bench-live\"\nnode_id = 1\nlisten = \"127.0.0.1:{port}\"\nadvertise = \"127.0.0.1:{port}\"\n\
@@ -196,18 +211,23 @@ impl Cluster {
             quoted(&self.dir.path().join("agent"))
         );
         for (at, url) in engines.iter().enumerate() {
-            let size = shape.model.block_size;
             // Writing to a string does not fail.
-            let _ = write!(agent, "\n[[engine]]\nurl = \"{url}\"\nblock_size = {size}\n");
+            let _ = write!(agent, "\n[[engine]]\nurl = {}\n", toml::Value::from(url.as_str()));
+            let Some(shape) = shape else { continue };
+            let _ = writeln!(agent, "block_size = {}", shape.model.block_size);
             let role = if at < shape.kind.prefill { "prefill" } else { "decode" };
             agent.extend((shape.kind.prefill > 0).then(|| format!("role = \"{role}\"\n")));
             agent.extend((self.ranks > 1).then_some("lockstep = true\n"));
         }
         self.spawn("agent", "agent", &agent).await?;
-        let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
+        let (policy, has_queue, tenants) = (
+            setting.policy,
+            setting.has_queue,
+            self.tenants(shape.map_or(0, |shape| shape.tenants))?,
+        );
         let mut targets = format!("target_ttft_ms = {}\n", setting.target_ms);
         targets.extend((setting.tpot_ms > 0).then(|| format!("target_tpot_ms = {}\n", setting.tpot_ms)));
-        for number in 1..=setting.routers.unwrap_or(shape.routers) {
+        for number in 1..=setting.routers.unwrap_or(routers) {
             let picker_port = setting.envoy.map(|_| free_port()).transpose()?;
             let picker =
                 picker_port.map(|port| format!("[picker]\nlisten = \"127.0.0.1:{port}\"\nshutdown_delay_ms = 0\n"));
@@ -226,7 +246,8 @@ impl Cluster {
             // With tenants, only the metrics port shows the status without a token.
             let metrics = process.ready["ops"].as_str().unwrap_or_default().to_owned();
             self.processes.push(process);
-            self.wait_until_serving(&url, &metrics, engines).await?;
+            self.wait_until_serving(&url, &metrics, engines, shape.is_some())
+                .await?;
             if let Some((style, port)) = setting.envoy.zip(picker_port) {
                 self.envoys
                     .push(Envoy::start(self.dir.path(), style, port, engines, SERVING_TIMEOUT).await?);
@@ -238,9 +259,9 @@ impl Cluster {
     }
 
     /// Writes the tenants' keys; returns the tenant sections of a router's configuration.
-    fn tenants(&self, shape: &Shape) -> anyhow::Result<String> {
+    fn tenants(&self, count: usize) -> anyhow::Result<String> {
         let mut sections = String::new();
-        for tenant in 0..shape.tenants {
+        for tenant in 0..count {
             let file = self.dir.path().join(format!("tenant-{tenant}.key"));
             std::fs::write(&file, api_key(tenant)).with_context(|| format!("cannot write {}", file.display()))?;
             let file = quoted(&file);
@@ -260,12 +281,22 @@ impl Cluster {
         Ok(url)
     }
 
-    async fn wait_until_serving(&self, router: &str, metrics: &str, engines: &[String]) -> anyhow::Result<()> {
+    /// Only of new engines does a router know the whole cache. Others may have dropped their first events.
+    async fn wait_until_serving(
+        &self,
+        router: &str,
+        metrics: &str,
+        engines: &[String],
+        are_new: bool,
+    ) -> anyhow::Result<()> {
         let deadline = Instant::now() + SERVING_TIMEOUT;
         let url = format!("http://{metrics}/status");
         loop {
             let waiting_for = match get_json(&url).await {
-                Ok(status) => match engines.iter().find(|engine| !serves(&status, engine, self.ranks)) {
+                Ok(status) => match engines
+                    .iter()
+                    .find(|engine| !serves(&status, engine, self.ranks, are_new))
+                {
                     None => return Ok(()),
                     Some(engine) => format!("its view has no exact state of {engine}"),
                 },
@@ -307,11 +338,12 @@ async fn start(dir: &Path, role: &'static str, name: String, config: &str) -> an
     Ok((process, url))
 }
 
-/// Whether a router can use all ranks of an engine, and knows the exact state of the caches.
-fn serves(status: &Value, engine: &str, ranks: u32) -> bool {
+/// Whether a router can use all ranks of an engine, and knows the exact state of the caches if the engine `is_new`.
+fn serves(status: &Value, engine: &str, ranks: u32, is_new: bool) -> bool {
     let workers = status["workers"].as_array().map_or(&[][..], Vec::as_slice);
-    let is_ready =
-        |worker: &&Value| worker["engine_url"] == engine && worker["eligible"] == true && worker["claim"] == "exact";
+    let is_ready = |worker: &&Value| {
+        worker["engine_url"] == engine && worker["eligible"] == true && (!is_new || worker["claim"] == "exact")
+    };
     workers.iter().filter(is_ready).count() == ranks as usize
 }
 

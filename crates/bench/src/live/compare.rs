@@ -33,15 +33,15 @@ const REQUESTS: usize = 1_000;
 #[derive(Args, Debug)]
 pub struct CompareArgs {
     /// Compare Cairn with these routers: sglang-router, smg, vllm-router or dynamo. Each runs with several
-    /// settings, and the best one counts. Or name a policy and options of the router, as in smg/cache_aware:cache-threshold=0.5.
+    /// settings, and the best one counts; with --engine, it runs with its best cache-aware one. Or name a policy and options of the router, as in smg/cache_aware:cache-threshold=0.5.
     #[arg(long, value_name = "ROUTER[/POLICY],...", value_delimiter = ',')]
     pub compare: Vec<Compared>,
-    /// Traces to compare with: the same values as for --trace.
+    /// Traces to compare with: the same values as for --trace. With --engine, give one.
     #[arg(
         long,
         value_name = "TRACE,...",
         value_delimiter = ',',
-        requires = "compare",
+        requires = "comparison",
         default_values = ["synthetic:system-prompts", "synthetic:unique"]
     )]
     pub load: Vec<String>,

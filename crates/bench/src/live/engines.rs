@@ -20,7 +20,7 @@ pub struct EngineArgs {
     #[serde(skip_serializing_if = "Option::is_none")]
     paced: Option<Kind>,
     /// Costs of the engines, as for `cairn replay`. The costs may name a DP group, drafts and the default cache size.
-    /// With --paced, a file may have a curve.
+    /// With --paced, a file may have a curve. With --engine, the costs replace the measuring.
     #[arg(long, value_name = "PROFILE|FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     timing: Option<String>,
@@ -115,6 +115,11 @@ impl Engines {
             timing: self.timing.or(defaults.timing),
             ..defaults
         }
+    }
+
+    /// The costs of `--timing`.
+    pub fn timing(&self) -> Option<Timing> {
+        self.timing
     }
 
     /// Makes the curve `speed` times as fast, as [`Timing::faster`] does with the other costs.

@@ -94,6 +94,11 @@ impl Session {
             .transpose()
     }
 
+    /// Runs other work with this session's runtime.
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
+    }
+
     /// Prints a report as JSON or with `print`. Then fails if the command was interrupted.
     pub fn report<R: Serialize>(&self, args: &LiveBenchArgs, report: &R, print: impl Fn(&R)) -> anyhow::Result<()> {
         if args.json {

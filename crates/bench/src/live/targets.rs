@@ -16,6 +16,13 @@ pub struct Compared {
     setting: Option<String>,
 }
 
+impl Compared {
+    /// Fails if the router needs more of engines than their URLs.
+    pub fn check_for_running_engines(&self) -> anyhow::Result<()> {
+        self.router.check_for_running_engines(self.setting.as_deref())
+    }
+}
+
 impl FromStr for Compared {
     type Err = String;
 
@@ -39,6 +46,13 @@ pub struct Target<'a> {
     /// The version that the program reports.
     pub version: String,
     pub front: Front<'a>,
+}
+
+impl Target<'_> {
+    /// The router and its policy, without the options.
+    pub fn short_name(&self) -> &str {
+        self.name.split(':').next().unwrap_or_default()
+    }
 }
 
 /// Cairn with each of the `own` settings, and the routers that are installed in `dir` with the given setting or the

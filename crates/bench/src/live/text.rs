@@ -32,12 +32,22 @@ impl Words {
         Ok(Self(words))
     }
 
+    /// These words, of which there is at least one. Each begins with its space.
+    pub fn of(words: Vec<String>) -> Self {
+        Self(words)
+    }
+
+    /// The words, the most common first.
+    pub fn into_list(self) -> Vec<String> {
+        self.0
+    }
+
     /// The request `index` as a streamed chat. The prompt is `factor` times as long as recorded, the output `speed`
     /// times shorter.
     pub fn chat(&self, trace: &Trace, index: usize, factor: f64, speed: f64, is_streamed: bool) -> Bytes {
         let mut body = json!({
             "model": MODEL,
-            "messages": [{"role": "user", "content": self.prompt(trace, index, factor)}],
+            "messages": [{"role": "user", "content": self.prompt(trace, index, factor, 0)}],
             "max_tokens": scaled(trace.rows[index].output, 1.0 / speed),
             "stream": is_streamed,
         });
@@ -47,15 +57,15 @@ impl Words {
         body.to_string().into()
     }
 
-    /// The prompt of the request `index`, with all lengths multiplied by `factor`.
-    fn prompt(&self, trace: &Trace, index: usize, factor: f64) -> String {
+    /// The prompt of the request `index`, with all lengths multiplied by `factor`. Each `salt` gives other texts.
+    pub fn prompt(&self, trace: &Trace, index: usize, factor: f64, salt: u64) -> String {
         let row = &trace.rows[index];
         let mut path = Vec::new();
         trace.chains.path(row.last, &mut path);
         let mut text = String::new();
         for at in 0..scaled(row.input, factor) {
             let recorded = (f64::from(at) / factor) as u32;
-            text.push_str(self.word(block(trace, &path, index, recorded), at));
+            text.push_str(self.word(block(trace, &path, index, recorded) ^ salt, at));
         }
         text
     }
@@ -102,7 +112,7 @@ mod tests {
         for factor in [0.07, 1.0, 2.75] {
             let encode = |index| {
                 tokens
-                    .encode_prompt(&words.prompt(&trace, index, factor), false)
+                    .encode_prompt(&words.prompt(&trace, index, factor, 0), false)
                     .unwrap()
             };
             for (a, b) in [(0, 1), (0, 7), (3, 20), (5, 40)] {

@@ -27,7 +27,18 @@ pub struct RouterProcess {
 impl RouterProcess {
     /// Runs `command` with a free `--port`, and waits until the process serves requests. The log is in `dir`, which is
     /// kept after a failed start.
-    pub async fn start(name: &str, mut command: Command, dir: TempDir) -> anyhow::Result<Self> {
+    pub async fn start(name: &str, command: Command, dir: TempDir) -> anyhow::Result<Self> {
+        let serves = async |url: &str| wait_until_serving(url, START_TIMEOUT).await;
+        Self::start_until(name, command, dir, serves).await
+    }
+
+    /// Like [`Self::start`], for engines with another model. `serves` waits until the URL serves requests.
+    pub async fn start_until(
+        name: &str,
+        mut command: Command,
+        dir: TempDir,
+        serves: impl AsyncFnOnce(&str) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Self> {
         let (port, path) = (free_port()?, dir.path().join("router.log"));
         let log = std::fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
         command.args(["--port", &port.to_string()]).kill_on_drop(true);
@@ -36,7 +47,7 @@ impl RouterProcess {
         let pid = process.id().with_context(|| format!("{name} exited immediately"))?;
         let url = format!("http://127.0.0.1:{port}");
         let serving = tokio::select! {
-            serving = wait_until_serving(&url, START_TIMEOUT) => serving,
+            serving = serves(&url) => serving,
             status = process.wait() => Err(anyhow!("it ended with {}", status?)),
         };
         if let Err(error) = serving {

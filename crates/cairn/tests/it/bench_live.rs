@@ -69,7 +69,7 @@ fn live_hit_rate_matches_the_replay() {
 
 /// Installs a program with the options of `smg` that relays everything to the first engine. The program reports
 /// `version`, and notes the options in the file `started`.
-fn install_relay(venv: &Path, version: &str) {
+pub fn install_relay(venv: &Path, version: &str) {
     let program = venv.join("bin/smg");
     std::fs::create_dir_all(venv.join("bin")).unwrap();
     let script = format!(

@@ -18,6 +18,7 @@ mod multi_host;
 mod operators;
 mod plans;
 mod profiles;
+mod proof;
 mod quick_start;
 mod rehearsal;
 mod releases;

@@ -127,15 +127,18 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "cairn-blocks",
             "cairn-cli",
+            "cairn-facts",
             "cairn-fleet",
             "cairn-index",
             "cairn-ingest",
             "cairn-net",
             "cairn-numbers",
+            "cairn-page",
             "cairn-proto",
             "cairn-replay",
             "cairn-routing",
             "cairn-tokens",
+            "cairn-trial",
         ],
     ),
     (
