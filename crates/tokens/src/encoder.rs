@@ -167,6 +167,10 @@ impl Encoder {
 
     /// Encodes a segment from the splitter, without the surrounding special tokens.
     pub fn encode_segment(&self, text: &str, words: Words) -> Result<Vec<Token>, EncodeError> {
+        // Private texts are split by PCRE2, which alone takes the Mongolian vowel separator for a space.
+        if words == Words::Private && text.contains('\u{180e}') {
+            return self.encode_reference(text);
+        }
         if let Some(fast) = self.fast.as_ref().filter(|_| !self.fast_failed.load(Ordering::Relaxed)) {
             match fast.encode(text, words, &self.reference) {
                 Some(ids) => return Ok(ids),

@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use cairn_tokens::{ModelTokens, Shared};
+use cairn_tokens::Shared;
 use tokio::sync::Mutex;
 
 use super::find;
 use crate::config::PoolConfig;
 use crate::model_files::hub::Hub;
 
-/// The tokenizers that have passed the last check. They keep their vocabularies for the pools that load them next, and for another
-/// check of a rejected configuration.
+/// The sections that have passed the last check, so that another check of a rejected configuration loads none of them again.
 pub(super) struct Checked {
     shared: Arc<Shared>,
-    passed: Mutex<Vec<(PoolConfig, ModelTokens)>>,
+    passed: Mutex<Vec<PoolConfig>>,
 }
 
 impl Checked {
@@ -26,12 +25,17 @@ impl Checked {
     pub(super) async fn check(&self, pools: &[PoolConfig], hub: &Arc<Hub>) -> Result<(), String> {
         let mut passed = self.passed.lock().await;
         let mut result = Ok(());
-        for pool in pools {
-            if passed.iter().any(|(known, _)| known.tokenizes_like(pool)) {
+        // Each tokenizer keeps its vocabulary for the next, which may share it. Keeping all could fill the memory.
+        let mut previous = None;
+        let mut sorted = Vec::from_iter(pools);
+        sorted.sort_by_key(|pool| &pool.tokenizer);
+        for pool in sorted {
+            if passed.iter().any(|known| known.tokenizes_like(pool)) {
                 continue;
             }
             match find::load_named(pool.clone(), Arc::clone(hub), Arc::clone(&self.shared)).await {
-                Ok(tokens) => passed.push((pool.clone(), tokens)),
+                Ok(tokens) => {
+ passed.push(pool.clone()); drop(previous.replace(tokens)); }
                 Err(problem) => {
                     let PoolConfig { name, tokenizer, .. } = pool;
                     result = Err(format!(
@@ -41,7 +45,7 @@ impl Checked {
                 }
             }
         }
-        passed.retain(|(known, _)| pools.iter().any(|pool| known.tokenizes_like(pool)));
+        passed.retain(|known| pools.iter().any(|pool| known.tokenizes_like(pool)));
         result
     }
 }
@@ -61,15 +65,11 @@ mod tests {
             toml::from_str::<PoolConfig>(&text).unwrap()
         };
         let mut pools = Vec::from_iter((0..4).map(section));
-        pools[3].tokenizer = "/no/such/directory".into();
+        pools[3].tokenizer = "no/such/directory".into();
         for _ in 0..3 {
             let problem = checked.check(&pools, &hub).await.unwrap_err();
             assert!(problem.starts_with("[[pool]] m3: can't load"), "{problem}");
         }
-        checked.check(&[section(7)], &hub).await.unwrap();
-        assert_eq!((shared.built(), shared.vocabularies()), (1, 1));
-
-        checked.check(&[], &hub).await.unwrap();
-        assert_eq!(shared.vocabularies(), 0);
+        assert_eq!((shared.built(), shared.vocabularies()), (1, 0));
     }
 }

@@ -252,6 +252,9 @@ fn ids_match_reference_encoder_for_all_tokenizer_kinds() {
             );
             assert_eq!(encode_for("a", &ours, text), expect, "{name}, of a tenant: {text:?}");
         };
+        let mongolian = "a  \u{180e}b";
+        let expect = reference.encode(mongolian, false).unwrap();
+        assert_eq!(encode_for("a", &ours, mongolian), expect.get_ids(), "{name}");
         let config = ProptestConfig {
             cases: 12,
             failure_persistence: None,
