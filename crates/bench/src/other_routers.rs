@@ -219,7 +219,7 @@ impl OtherRouter {
     pub fn proof_setting(&self) -> &'static [&'static str] {
         match self.name {
             VLLM_ROUTER => &[KV_AWARE_FOR_VLLM],
-            _ => &self.settings[..1],
+            _ => &self.overload_settings[..1],
         }
     }
 
@@ -308,7 +308,8 @@ impl Installed {
         let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         let mut command = self.command();
         listen_on_loopback(&mut command)?;
-        let mut options = setting.split(':');
+        let is_bare = self.router.name == VLLM_ROUTER && setting == KV_AWARE;
+        let mut options = if is_bare { KV_AWARE_FOR_VLLM } else { setting }.split(':');
         command.args(["--policy", options.next().unwrap_or_default()]);
         command.args(options.map(|option| format!("--{option}")));
         command.args(self.router.workers(engines, 0)?);

@@ -23,7 +23,7 @@ pub struct EngineArgs {
     /// With --paced, a file may have a curve. With --engine, the costs replace the measuring.
     #[arg(long, value_name = "PROFILE|FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    timing: Option<String>,
+    pub(super) timing: Option<String>,
     /// Most requests that an engine runs at the same time [default: as for `cairn replay`].
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=8192))]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -84,7 +84,7 @@ pub fn run(args: &LiveBenchArgs, given: &Engines) -> anyhow::Result<()> {
         slos,
         targets,
         limit,
-        folder: Folder::new(&args.proof, source)?,
+        folder: Folder::new(&args.proof, args.engine.timing.iter().chain([source]))?,
     };
     cairn_cli::open_files::raise_limit();
 
@@ -137,22 +137,17 @@ impl Proof<'_> {
             }
         }
 
-        let timing = match given.timing() {
-            Some(timing) => timing,
-            None => costs::measure(&fleet, &trace, args.proof.time_limit).await?,
-        };
         let step_tokens = step_size::find(&fleet, args.proof.step_tokens).await?;
         other_clients::wait_until_idle(&fleet.engines).await?;
+        let timing = match given.timing() {
+            Some(timing) => timing,
+            None => costs::measure(&fleet, &trace, step_tokens, args.proof.time_limit).await?,
+        };
         let options = Options {
             timing: Some(timing),
+            step_tokens: Some(step_tokens),
             ..self.options(&fleet, given)
         };
-        let replayed_tokens = options.model_config(1).max_batched_tokens;
-        if replayed_tokens != step_tokens {
-            doubts.push(format!(
-                "The engines compute {step_tokens} tokens in a step, but the prediction assumes {replayed_tokens}."
-            ));
-        }
 
         let duration = self.duration(&trace)?;
         let given_warmup = args.capacity.warmup.map(|time| Duration::from_micros(time.0));

@@ -19,7 +19,7 @@ const LENGTH_QUANTILE: f64 = 0.95;
 const LENGTH_TOKENS_MIN: u32 = 4_096;
 
 /// Measures the first engine, at the lengths of the load.
-pub async fn measure(fleet: &Fleet, trace: &Trace, time_limit: Option<Micros>) -> anyhow::Result<Timing> {
+pub async fn measure(fleet: &Fleet, trace: &Trace, step_tokens: u32, time_limit: Option<Micros>) -> anyhow::Result<Timing> {
     let seconds = time_limit.map_or(SECONDS.1, |limit| limit.as_seconds() / 10.0);
     let seconds = seconds.clamp(SECONDS.0, SECONDS.1).round();
     let lengths = trace.rows.iter().map(|row| f64::from(row.input));
@@ -33,6 +33,7 @@ pub async fn measure(fleet: &Fleet, trace: &Trace, time_limit: Option<Micros>) -
     command.args(["calibrate", "--json", "--repeat=3", "--engine", engine.url()]);
     command.arg(format!("--model={}", engine.model));
     command.arg(format!("--max-prompt-tokens={longest}"));
+    command.arg(format!("--step-tokens={step_tokens}"));
     command.arg(format!("--time-limit={seconds}s"));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let process = command.spawn().context("cannot run `cairn calibrate`")?;

@@ -20,8 +20,8 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Creates the directory, and checks that the page can be written. `load` is the value of `--load`.
-    pub fn new(args: &ProofArgs, load: &str) -> anyhow::Result<Self> {
+    /// Creates the directory, and checks that the page can be written. It must replace none of the `inputs`.
+    pub fn new<'a>(args: &ProofArgs, inputs: impl Iterator<Item = &'a String>) -> anyhow::Result<Self> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let path = args
             .output
@@ -42,7 +42,7 @@ impl Folder {
         };
         output_file::check("--output", &folder.path.join("report.json"))?;
         if let Some(file) = &folder.html {
-            output_file::protect("--html", file, [Path::new(load)].into_iter())?;
+            output_file::protect("--html", file, inputs.map(Path::new))?;
             output_file::check("--html", file)?;
         }
         Ok(folder)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use cairn_cli::progress::Progress;
 use cairn_page::percent;
 use tokio::time::{Instant, sleep};
@@ -66,6 +67,11 @@ impl Run<'_> {
             return Err(error);
         }
 
+        if log.errors > 0 {
+            let answers = limit.or(self.check_all_answer(&router)).await?;
+            answers.context("requests have failed, and the router or an engine no longer answers")?;
+        }
+
         // The run is complete, so it counts whatever happens to the router or an engine now.
         let mut doubts = self.doubts(&log, &cpu);
         let name = target.short_name();
@@ -88,6 +94,15 @@ impl Run<'_> {
             Err(error) => doubts.push(format!("{name} wasn't checked again after its run: {error:#}.")),
         }
         Ok(Played { requests, doubts })
+    }
+
+    /// The requests that a crash has cost say nothing about routing.
+    async fn check_all_answer(&self, router: &Router) -> anyhow::Result<()> {
+        let prompts = &self.fleet.prompts;
+        for url in self.fleet.urls().into_iter().chain(router.urls()) {
+            prompts.send(&url, prompts.unique(16, 1)).await?;
+        }
+        Ok(())
     }
 
     fn plan(&self, routers: Vec<String>) -> Plan {
@@ -132,7 +147,9 @@ impl Run<'_> {
     fn requests(&self, log: &Log) -> Vec<RequestTimes> {
         let requests = log.records.iter().zip(&self.load.trace.rows).map(|(record, row)| {
             let ms = |at: Duration| at.saturating_sub(record.due).as_secs_f64() * 1e3;
-            let (ttft_ms, served) = (record.first_token.map(ms), record.usage.is_some());
+            let ttft_ms = record.first_token.map(ms);
+            // A response that an engine has aborted has usage too.
+            let served = record.usage.is_some() && record.output_tokens >= row.output.into();
             let (prompt_tokens, cached_tokens) = record.usage.unwrap_or_default();
             RequestTimes {
                 sent_s: record.due.as_secs_f64(),
@@ -175,7 +192,7 @@ impl Run<'_> {
         let short = pairs.filter(|(record, row)| record.usage.is_some() && record.output_tokens < row.output.into());
         if let short @ 1.. = short.count() {
             doubts.push(format!(
-                "{short} responses through {name} were shorter than requested, which lightens its load."
+                "{short} responses through {name} were shorter than requested, and count as misses."
             ));
         }
         doubts

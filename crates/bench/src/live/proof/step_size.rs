@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cairn_cli::output;
+use cairn_fleet::engine_model::ModelConfig;
 use cairn_net::http::Limits;
 use futures::future::try_join_all;
 use http::{Request, StatusCode};
@@ -106,7 +107,8 @@ fn stalls(step_s: f64, gaps: &[f64]) -> u32 {
 fn roundest_size(tokens: u32, chunks: u32) -> u32 {
     let least = tokens.div_ceil(chunks + chunks / 10);
     let most = match chunks - chunks / 10 {
-        1 => tokens.next_power_of_two(),
+        // One chunk shows only a lower bound.
+        1 => return tokens.next_power_of_two().max(ModelConfig::default().max_batched_tokens),
         fewest => (tokens - 1) / (fewest - 1),
     };
     (least..=most).max_by_key(|size| size.trailing_zeros()).unwrap_or(least)
@@ -141,5 +143,6 @@ mod tests {
     #[test]
     fn prompt_without_a_stall_is_one_chunk() {
         assert_eq!((stalls(0.02, &[0.02, 0.01]), stalls(0.02, &[])), (1, 1));
+        assert_eq!(roundest_size(1_000, 1), 8_192);
     }
 }
