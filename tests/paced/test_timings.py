@@ -24,6 +24,8 @@ INVALID = [
     ({"drafts": -1}, "drafts"),
     ({"drafts": 2, "accepted": 3.5}, "accepted"),
     ({"expert_token_s": -1}, "expert_token_s"),
+    ({"attention_wave_tokens": 0.5}, "attention_wave_tokens"),
+    ({"prefill_overlap_s": -1}, "prefill_overlap_s"),
     ({"stages": 2}, "stages"),
 ]
 
@@ -41,6 +43,11 @@ def error_of(*arguments, **variables):
 
 def test_step_adds_prefills_and_decodes():
     assert Timing(COSTS).step_seconds([Work(10, 4, False), Work(100, 1, True)]) == 1 + (2 * 4 + 3 * 4 * 12) + (5 + 7 * 100)
+
+
+def test_chunk_pays_whole_waves_and_saves_the_overlap():
+    timing = Timing(COSTS | {"attention_wave_tokens": 3, "prefill_overlap_s": 8})
+    assert timing.step_seconds([Work(10, 4, False)]) == 1 + (2 * 4 - 4) + 3 * (6 * 10 + 8)
 
 
 def test_drafts_cost_like_sequences_without_context():

@@ -22,6 +22,8 @@ EXPERTS_CONFIG = MODEL_CONFIG | {"architectures": ["MixtralForCausalLM"], "model
 # Each rank is a process.
 RANKS_MAX = 64
 DRAFTS_MAX = 64
+# As in `crates/fleet/src/engine_model/chunks.rs`, which explains waves and the overlap.
+SPLIT_MARGIN = 1.1
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,7 @@ class Timing:
     """The costs of a file for `cairn replay --timing`, with the formula of its default model.
 
     The file may also have a curve, `by_tokens`: pairs of a step's tokens and its seconds without attention. The curve replaces the
-    base and the costs per token and per sequence. Its first and last segments continue beyond its ends.
+    base, the overlap, and the costs per token and per sequence. Its first and last segments continue beyond its ends.
 
     With `ranks`, the engine is a group in lockstep. With `drafts`, it speculates, and a step gives `accepted` tokens on average.
 
@@ -96,6 +98,8 @@ class Timing:
         if self.curve is not None and not is_curve(self.curve):
             raise ValueError("by_tokens needs two or more pairs of tokens and seconds, with ascending tokens")
         self.expert_token_s: float = costs.get("expert_token_s", 0)
+        self.wave_tokens: int = costs.get("attention_wave_tokens", 0)
+        self.overlap_s: float = costs.get("prefill_overlap_s", 0)
         self.ranks: int = costs.get("ranks", 1)
         self.drafts: int = costs.get("drafts", 0)
         self.accepted: float = costs.get("accepted", 1)
@@ -103,6 +107,10 @@ class Timing:
             raise ValueError("paced engines have no pipeline; remove stages, or use simulated engines")
         if not is_amount(self.expert_token_s):
             raise ValueError("expert_token_s must be seconds from 0 on")
+        if not isinstance(self.wave_tokens, int) or self.wave_tokens < 0:
+            raise ValueError("attention_wave_tokens must be a whole number from 0 on")
+        if not is_amount(self.overlap_s):
+            raise ValueError("prefill_overlap_s must be seconds from 0 on")
         if not isinstance(self.ranks, int) or not 1 <= self.ranks <= RANKS_MAX:
             raise ValueError(f"ranks must be a whole number from 1 to {RANKS_MAX}")
         if not isinstance(self.drafts, int) or not 0 <= self.drafts <= DRAFTS_MAX:
@@ -114,19 +122,30 @@ class Timing:
         """Draws the tokens that a sequence gains in a step with so many drafts."""
         return 1 + sum(random.random() * self.drafts < self.accepted - 1 for _ in range(drafts))
 
+    def in_whole_waves(self, tokens: int) -> float:
+        """The tokens whose attention takes as long as that of this chunk."""
+        if not self.wave_tokens or not tokens:
+            return tokens
+        splits = math.ceil(self.wave_tokens / (SPLIT_MARGIN * tokens))
+        return math.ceil(splits * tokens / self.wave_tokens) * self.wave_tokens / splits
+
     def step_seconds(self, step: Sequence[Work]) -> float:
         """The time of one rank, without the experts."""
         costs = self.costs
         attention, linear = 0.0, costs["step_base_s"]
+        pairs, slowest_pairs, compute = 0.0, 0.0, 0.0
         for context, new, is_decode in step:
             if is_decode:
                 attention += costs["decode_context_s"] * context
                 linear += costs["decode_sequence_s"] * new
             else:
-                attention += costs["prefill_pair_s"] * new * (context + new / 2)
-                linear += costs["prefill_token_s"] * new
+                pairs += new * (context + new / 2)
+                slowest_pairs = max(slowest_pairs, self.in_whole_waves(new) * context + new * new / 2)
+                compute += costs["prefill_token_s"] * new
+        attention += costs["prefill_pair_s"] * max(pairs, slowest_pairs)
         if self.curve is None:
-            return attention + linear
+            hidden = self.overlap_s * compute / (self.overlap_s + compute) if compute else 0
+            return attention + linear + compute - hidden
         tokens = sum(work.new_tokens for work in step)
         at = bisect.bisect(self.curve, float(tokens), 1, len(self.curve) - 1, key=lambda point: point[0])
         (x0, y0), (x1, y1) = self.curve[at - 1], self.curve[at]
