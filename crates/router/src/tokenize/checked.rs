@@ -35,7 +35,9 @@ impl Checked {
             }
             match find::load_named(pool.clone(), Arc::clone(hub), Arc::clone(&self.shared)).await {
                 Ok(tokens) => {
- passed.push(pool.clone()); drop(previous.replace(tokens)); }
+                    passed.push(pool.clone());
+                    drop(previous.replace(tokens));
+                }
                 Err(problem) => {
                     let PoolConfig { name, tokenizer, .. } = pool;
                     result = Err(format!(

@@ -19,7 +19,12 @@ const LENGTH_QUANTILE: f64 = 0.95;
 const LENGTH_TOKENS_MIN: u32 = 4_096;
 
 /// Measures the first engine, at the lengths of the load.
-pub async fn measure(fleet: &Fleet, trace: &Trace, step_tokens: u32, time_limit: Option<Micros>) -> anyhow::Result<Timing> {
+pub async fn measure(
+    fleet: &Fleet,
+    trace: &Trace,
+    step_tokens: u32,
+    time_limit: Option<Micros>,
+) -> anyhow::Result<Timing> {
     let seconds = time_limit.map_or(SECONDS.1, |limit| limit.as_seconds() / 10.0);
     let seconds = seconds.clamp(SECONDS.0, SECONDS.1).round();
     let lengths = trace.rows.iter().map(|row| f64::from(row.input));

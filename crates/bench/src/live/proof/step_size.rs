@@ -108,7 +108,11 @@ fn roundest_size(tokens: u32, chunks: u32) -> u32 {
     let least = tokens.div_ceil(chunks + chunks / 10);
     let most = match chunks - chunks / 10 {
         // One chunk shows only a lower bound.
-        1 => return tokens.next_power_of_two().max(ModelConfig::default().max_batched_tokens),
+        1 => {
+            return tokens
+                .next_power_of_two()
+                .max(ModelConfig::default().max_batched_tokens);
+        }
         fewest => (tokens - 1) / (fewest - 1),
     };
     (least..=most).max_by_key(|size| size.trailing_zeros()).unwrap_or(least)
