@@ -162,6 +162,9 @@ impl Proof<'_> {
             Some(rate) => whole.at_rate(rate)?,
             None => whole.near_limit(policies[0].as_ref().context("the first router is Cairn")?, &options)?,
         };
+        // The search has used some of the time.
+        let duration = self.duration(&whole.trace)?;
+        let load = Load { duration, ..whole }.at_rate(load.rate())?;
 
         let mut entries = Vec::new();
         for (target, policy) in self.targets.iter().zip(&policies) {
