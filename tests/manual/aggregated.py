@@ -4,11 +4,12 @@ The method, the replays and the plain balancer's counts are those of `headline.p
 
 import argparse
 import os
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from fleet_search import HASHING_POLICIES, POLICIES, Judge, Setup, best_of, smallest
+from fleet_search import DEFAULT_STEP, HASHING_POLICIES, POLICIES, Judge, Setup, best_of, best_step, smallest
 from headline import MANUAL, README, ROOT, Load, Replays, counts_in, rows_of, table_of
 
 HEAD = "| load and engines | TPOT SLO | Cairn | best rival | plain balancer |\n|---|---|---|---|---|\n"
@@ -17,14 +18,12 @@ NAMES = ["chat", "agents"]
 USUAL_ENGINES = 14
 
 
-def only(_: Judge, seed: Setup) -> Iterator[Setup]:
-    yield seed
-
-
 def every_policy(judge: Judge, seed: Setup) -> Iterator[Setup]:
-    """Races the policies with one router, and gives the best one a second router."""
+    """Races the policies with one router and the seed's best step. The winner gets its own best step, and a second router."""
+    [seed] = best_step(judge, seed)
     yield seed
     best = best_of(judge, (seed._replace(policy=policy, routers=1) for policy in POLICIES + HASHING_POLICIES))
+    [best] = best_step(judge, best)
     yield best
     yield best._replace(routers=2)
 
@@ -36,11 +35,13 @@ def balancer_cell(load: Load, manual: str) -> str:
 
 def row_of(replays: Replays, readme: str, manual: str) -> str:
     load = replays.load
-    cells = rows_of(load, readme, HEAD).removeprefix(load.first_cells()).split("|")[:2]
-    guesses = [int(cell) for cell in cells] if len(cells) == 2 else [USUAL_ENGINES] * 2
-    ours, _ = smallest(replays.judge, only, Setup("kv", 2, guesses[0]))
-    theirs, _ = smallest(replays.judge, every_policy, Setup(POLICIES[0], 1, guesses[1]))
-    return f"{load.first_cells()} {ours.engines} | {theirs.engines} | {balancer_cell(load, manual)} |\n"
+    published = re.findall(r"(\d+) \(steps of (\d+)\)", rows_of(load, readme, HEAD).replace(",", ""))
+    guesses = published or [(USUAL_ENGINES, DEFAULT_STEP)] * 2
+    cells = []
+    for (policy, routers, space), (engines, step) in zip([("kv", 2, best_step), (POLICIES[0], 1, every_policy)], guesses, strict=True):
+        best, _ = smallest(replays.judge, space, Setup(policy, routers, int(engines), step=int(step)))
+        cells.append(f"{best.engines} (steps of {best.step:,})")
+    return f"{load.first_cells()} {' | '.join(cells)} | {balancer_cell(load, manual)} |\n"
 
 
 def main() -> None:

@@ -3,6 +3,7 @@
 The searches assume that more engines never lower the SLO attainment. They stop at the first set-up of a size that is enough, so most
 replays go into showing that one engine fewer is too few."""
 
+import functools
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
@@ -19,12 +20,20 @@ POLICIES = [
 ]
 # These ignore caches and the length of prompts, so only aggregated fleets try them.
 HASHING_POLICIES = ["session", "prefix:prefix_length=65536", "chwbl:prefix_length=65536:load_percent=300"]
-BALANCERS = ["least-requests", "round-robin"]
+BALANCERS = ["least-tokens", "least-requests", "round-robin"]
+# The tokens in a step of the engines that decode. A search moves to the next size. Prefill engines always have the default.
+STEPS = [128, 256, 512, 1_024, 2_048, 8_192, 16_384]
+# A search tries both, because only a small step protects the TPOT, and the sizes between can be worse than either.
+DEFAULT_STEP, SMALL_STEP = 8_192, 512
 THRESHOLDS = [0, 2_048, 4_096, 8_192, 16_384, 32_768, 65_536, 131_072]
 # The search goes on from so many P/D set-ups, unless their SLO attainment is hopeless.
 PD_STARTS, HOPELESS = 3, 0.05
-# A set-up that lacks less SLO attainment than this tries every policy, and finer thresholds.
+# The best set-up, if it lacks less SLO attainment than this, tries every policy, and finer thresholds.
 CLOSE = 0.015
+# Close set-ups differ by this much SLO attainment by chance. A climb that followed such gains would take several times as long.
+CHANCE = 0.003
+# A set-up that lacks more than this is overloaded. The next size of a step can't save it, and its replays are slow.
+OVERLOADED = 0.25
 # A policy counts the blocks of peers as cached, or fetches them after its choice, as llm-d does.
 FETCH, FETCH_AFTER = " --peer-fetch", " --peer-fetch --fetch-after-routing"
 
@@ -39,11 +48,13 @@ class Setup(NamedTuple):
     threshold: int = 0
     # Empty without peer fetch.
     fetch: str = ""
+    step: int = DEFAULT_STEP
 
     def options(self) -> str:
         fleet = f"--prefill {self.prefill} --decode {self.engines - self.prefill}" if self.prefill else f"--engines {self.engines}"
         split = f" --split {self.threshold}" if self.prefill and self.policy != "kv" else ""
-        return f"--policies {self.policy} --routers {self.routers} {fleet}{split}{self.fetch}"
+        step = "" if self.step == DEFAULT_STEP else f" --{'decode-' if self.prefill else ''}step-tokens {self.step}"
+        return f"--policies {self.policy} --routers {self.routers} {fleet}{split}{step}{self.fetch}"
 
     @classmethod
     def parse(cls, options: str) -> "Setup":
@@ -53,7 +64,8 @@ class Setup(NamedTuple):
         routers, engines, prefill, decode, split = (
             int(values.get(f"--{name}", 0)) for name in ("routers", "engines", "prefill", "decode", "split")
         )
-        return cls(values["--policies"], routers, engines + prefill + decode, prefill, split, fetch)
+        step = int(values.get("--step-tokens") or values.get("--decode-step-tokens") or DEFAULT_STEP)
+        return cls(values["--policies"], routers, engines + prefill + decode, prefill, split, fetch, step)
 
     def resized(self, engines: int) -> "Setup":
         prefill = max(1, round(engines * self.prefill / self.engines)) if self.prefill else 0
@@ -86,8 +98,13 @@ def best_of(judge: Judge, setups: Iterable[Setup]) -> Setup:
 
 
 def climb(judge: Judge, setup: Setup, neighbours: Space) -> Setup:
-    """Hill climbing: goes to the first better neighbour, until the set-up is enough or has none."""
-    while judge(setup) < ENOUGH and (better := next((it for it in neighbours(judge, setup) if judge(it) > judge(setup)), None)):
+    """Hill climbing: goes to the first clearly better neighbour, until the set-up is enough or has none."""
+
+    def is_better(other: Setup) -> bool:
+        overlays, margin = judge(setup)
+        return judge(other) > Score(overlays, margin + CHANCE)
+
+    while judge(setup) < ENOUGH and (better := next(filter(is_better, neighbours(judge, setup)), None)):
         setup = better
     return setup
 
@@ -97,11 +114,33 @@ def ratios(_: Judge, setup: Setup) -> Iterator[Setup]:
         yield from (setup._replace(prefill=n) for n in (setup.prefill - 1, setup.prefill + 1) if 0 < n < setup.engines)
 
 
-def small_changes(judge: Judge, setup: Setup) -> Iterator[Setup]:
+def next_steps(judge: Judge, setup: Setup) -> Iterator[Setup]:
+    if judge(setup).margin < -OVERLOADED:
+        return
+    at = STEPS.index(setup.step)
+    yield from (setup._replace(step=step) for step in STEPS[max(at - 1, 0) : at + 2] if step != setup.step)
+
+
+def both_steps(setup: Setup) -> list[Setup]:
+    """The set-up, and the same with the default step or a small one, whichever it lacks."""
+    return [setup, setup._replace(step=DEFAULT_STEP if setup.step <= 2 * SMALL_STEP else SMALL_STEP)]
+
+
+def best_step(judge: Judge, seed: Setup) -> Iterator[Setup]:
+    yield climb(judge, best_of(judge, both_steps(seed)), next_steps)
+
+
+def ratios_and_steps(judge: Judge, setup: Setup) -> Iterator[Setup]:
+    yield from next_steps(judge, setup)
+    yield from ratios(judge, setup)
+
+
+def small_changes(judge: Judge, setup: Setup, is_thorough: bool = False) -> Iterator[Setup]:
     def scaled(factor: float, prefill: int) -> Setup:
         return setup._replace(prefill=prefill, threshold=round(setup.threshold * factor / 256) * 256 if setup.threshold else 1_024)
 
-    is_close = judge(setup).margin > -CLOSE
+    is_close = is_thorough and judge(setup).margin > -CLOSE
+    yield from next_steps(judge, setup)
     yield from (setup._replace(policy=policy) for policy in LEADING_POLICIES)
     if setup.prefill:
         for factor in (3 / 4, 7 / 8, 15 / 16) if is_close else (3 / 4,):
@@ -115,29 +154,53 @@ def small_changes(judge: Judge, setup: Setup) -> Iterator[Setup]:
         yield from (setup._replace(policy=policy) for policy in POLICIES)
 
 
+def climbs(judge: Judge, starts: list[Setup]) -> Iterator[Setup]:
+    """Climbs from the best start, and from each other one that isn't hopeless. The highest peak is then searched thoroughly."""
+    yield from starts
+    ranked = sorted(dict.fromkeys(starts), key=judge, reverse=True)
+    hopeful = (start for start in ranked if start == ranked[0] or judge(start).margin > -HOPELESS)
+    peak = best_of(judge, (climb(judge, start, small_changes) for start in hopeful))
+    yield climb(judge, peak, functools.partial(small_changes, is_thorough=True))
+
+
+def nearby_cairns(judge: Judge, seed: Setup) -> Iterator[Setup]:
+    """Only the ratio and the step vary."""
+    yield climb(judge, best_of(judge, both_steps(seed)), ratios_and_steps)
+
+
 def cairn_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
-    """Only the layout varies."""
+    """Also starts from the other layout."""
+    yield from nearby_cairns(judge, seed)
+    yield from nearby_cairns(judge, seed._replace(prefill=0 if seed.prefill else seed.engines // 2))
+
+
+def nearby_rivals(judge: Judge, seed: Setup) -> Iterator[Setup]:
+    """Climbs from the seed, with both steps. Also climbs from the best policy on aggregated engines, which need small steps."""
     yield seed
-    yield seed._replace(prefill=0)
-    if seed.engines > 1:
-        yield climb(judge, seed._replace(prefill=seed.prefill or seed.engines // 2), ratios)
+    aggregated = (Setup(policy, 1, seed.engines, fetch=seed.fetch, step=SMALL_STEP) for policy in LEADING_POLICIES)
+    yield from climbs(judge, [*both_steps(seed), best_of(judge, aggregated)])
 
 
 def rival_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
-    """Races every policy on aggregated engines, and every threshold at its best ratio. Then climbs from the best of both kinds."""
+    """Also races every policy on aggregated engines, and every threshold at its best ratio. Then climbs from the best of both kinds."""
+    yield from nearby_rivals(judge, seed)
+    for start in both_steps(Setup("lmetric", 1, seed.engines, fetch=seed.fetch)):
+        aggregated = best_of(judge, (start._replace(policy=policy) for policy in POLICIES + HASHING_POLICIES))
+        yield aggregated
+        # The higher the threshold, the fewer prefill engines are best. So each ratio begins at the one before.
+        ridge, prefill = [], seed.engines * 2 // 3
+        for threshold in THRESHOLDS if prefill else []:
+            ridge.append(climb(judge, start._replace(prefill=prefill, threshold=threshold), ratios))
+            prefill = ridge[-1].prefill
+            yield ridge[-1]
+        yield from climbs(judge, [aggregated, *sorted(ridge, key=judge)[-PD_STARTS:]])
+
+
+def balancer_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
+    """Races the plain policies with the seed's best step. The winner gets its own best step."""
+    [seed] = best_step(judge, seed)
     yield seed
-    aggregated = best_of(judge, (Setup(policy, 1, seed.engines, fetch=seed.fetch) for policy in POLICIES + HASHING_POLICIES))
-    yield aggregated
-    # The higher the threshold, the fewer prefill engines are best. So each ratio begins at the one before.
-    ridge, prefill = [], seed.engines * 2 // 3
-    for threshold in THRESHOLDS if prefill else []:
-        ridge.append(climb(judge, Setup("lmetric", 1, seed.engines, prefill, threshold, seed.fetch), ratios))
-        prefill = ridge[-1].prefill
-        yield ridge[-1]
-    starts = sorted(dict.fromkeys([seed, aggregated, *sorted(ridge, key=judge)[-PD_STARTS:]]), key=judge, reverse=True)
-    for start in starts:
-        if start == starts[0] or judge(start).margin > -HOPELESS:
-            yield climb(judge, start, small_changes)
+    yield from best_step(judge, best_of(judge, (seed._replace(policy=policy) for policy in BALANCERS)))
 
 
 def smallest(judge: Judge, space: Space, guess: Setup) -> tuple[Setup, Setup | None]:
@@ -156,16 +219,10 @@ def smallest(judge: Judge, space: Space, guess: Setup) -> tuple[Setup, Setup | N
     return best, None
 
 
-def smallest_balanced(judge: Judge, most: int) -> Setup:
+def smallest_balanced(judge: Judge, guess: int, most: int) -> Setup:
     """The smallest aggregated fleet behind a plain balancer; or the best of `most` engines, if those are too few."""
-
-    def best_with(engines: int) -> Setup:
-        return best_of(judge, (Setup(policy, 1, engines) for policy in BALANCERS))
-
-    too_few, best = 0, best_with(most)
-    while judge(best) >= ENOUGH and best.engines > too_few + 1:
-        if judge(middle := best_with((too_few + best.engines) // 2)) >= ENOUGH:
-            best = middle
-        else:
-            too_few = middle.engines
+    for engines in (min(guess, most), most):
+        best = best_of(judge, balancer_setups(judge, Setup(BALANCERS[0], 1, engines, step=SMALL_STEP)))
+        if judge(best) >= ENOUGH:
+            return smallest(judge, balancer_setups, best)[0]
     return best

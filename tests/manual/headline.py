@@ -19,7 +19,20 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
 
-from fleet_search import ENOUGH, FETCH, FETCH_AFTER, LEADING_POLICIES, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
+from fleet_search import (
+    ENOUGH,
+    FETCH,
+    FETCH_AFTER,
+    LEADING_POLICIES,
+    Score,
+    Setup,
+    cairn_setups,
+    nearby_cairns,
+    nearby_rivals,
+    rival_setups,
+    smallest,
+    smallest_balanced,
+)
 from headline_chart import Counts, chart
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -129,17 +142,21 @@ class Replays:
     def __init__(self, name: str, program: Path, data: Path, folder: Path) -> None:
         self.load, self.program, self.folder = LOADS[name], program, folder
         self.traces = [folder / f"{name}-{overlay + 1}.jsonl" for overlay in range(len(COPY_DELAYS_MS))]
-        inputs = hashlib.sha256(program.read_bytes())
+        # Loads with the same traffic share their reports.
+        self.inputs: dict[Path, str] = {}
         for overlay, trace in enumerate(self.traces):
-            trace.write_text(overlaid(self.load.trace, self.load.copies, data, overlay))
-            inputs.update(trace.read_bytes())
-        self.inputs, self.results = inputs.hexdigest(), functools.cache(self._results)
+            text = overlaid(self.load.trace, self.load.copies, data, overlay)
+            # Another search may be reading the file.
+            if not trace.exists() or trace.read_text() != text:
+                trace.write_text(text)
+            self.inputs[trace] = hashlib.sha256(program.read_bytes() + trace.read_bytes()).hexdigest()
+        self.results = functools.cache(self._results)
 
     def _replay(self, setup: Setup, trace: Path) -> Result:
         options = f"{self.load.options} --block-size 512 --seeds 1 --threads 1 --no-sizing --json {setup.options()}"
         for kind in ["slo", "target"] if setup.policy == "kv" else ["slo"]:
             options += f" --{kind}-ttft 10s --{kind}-tpot {self.load.tpot_ms}ms"
-        report = self.folder / f"{hashlib.sha256((self.inputs + trace.name + options).encode()).hexdigest()[:16]}.json"
+        report = self.folder / f"{hashlib.sha256((self.inputs[trace] + options).encode()).hexdigest()[:16]}.json"
         if not report.exists():
             done = subprocess.run([self.program, "replay", "--trace", trace, *options.split()], capture_output=True, text=True, check=False)
             if done.returncode:
@@ -168,17 +185,20 @@ def score(results: list[Result]) -> Score:
     return ENOUGH if margin >= 0 else Score(len(results) - 1 - len(COPY_DELAYS_MS), margin)
 
 
-def measure(replays: Replays, manual: str) -> tuple[Need, Need, str]:
-    """The needs of Cairn and of the best rival, and the engines behind a plain balancer."""
-    needs = []
-    guesses = setups_in(rows_of(replays.load, manual, SETUPS_HEAD)) or replays.load.guesses
-    for space, guess in zip([cairn_setups, rival_setups], guesses, strict=True):
+def measure(replays: Replays, manual: str, is_wide: bool) -> tuple[Need, Need, str]:
+    """The needs of Cairn and of the best rival, and the engines behind a plain balancer. A new row always gets the wide search."""
+    needs, load = [], replays.load
+    published = setups_in(rows_of(load, manual, SETUPS_HEAD))
+    spaces = [nearby_cairns, nearby_rivals] if published and not is_wide else [cairn_setups, rival_setups]
+    for space, guess in zip(spaces, published or load.guesses, strict=True):
         best, fewer = smallest(replays.judge, space, guess)
         needs.append(Need(best, replays.results(best), replays.results(fewer)[-1] if fewer else None))
-    balanced = smallest_balanced(replays.judge, BALANCED_MAX * needs[0].setup.engines)
+    most = BALANCED_MAX * needs[0].setup.engines
+    enough = (each.balancer for each in counts_in(manual) if each[:2] == (load.label, load.tpot_ms) and each.balancer_is_enough)
+    balanced = smallest_balanced(replays.judge, next(enough, most), most)
     last = replays.results(balanced)[-1]
     shortfall = "" if last.margin() >= 0 else f" {TOO_FEW}: SLO attainment is {last.percent()}"
-    return needs[0], needs[1], f"{balanced.engines}{shortfall}"
+    return needs[0], needs[1], f"{balanced.engines}{shortfall} (`{balanced.policy}`, steps of {balanced.step:,})"
 
 
 def table_of(page: str, head: str) -> str:
@@ -257,6 +277,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", type=Path, nargs="?", default=ROOT / "target/release/cairn")
     parser.add_argument("--load", action="append", choices=LOADS, help="renew only this row; repeat for more")
+    parser.add_argument("--wide", action="store_true", help="also start the searches far from the published set-ups")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="rows that are measured at the same time")
     parser.add_argument("--cache", type=Path, default=ROOT / "target/headline", help="directory for traces and reports")
     parser.add_argument("--print-chat", action="store_true", help="only print one copy of the chat trace, for `cairn bench live`")
@@ -274,7 +295,7 @@ def main() -> None:
     pool = ThreadPoolExecutor(arguments.jobs)
     try:
         replays = [Replays(name, arguments.program.resolve(), data, arguments.cache) for name in dict.fromkeys(arguments.load or LOADS)]
-        jobs = {pool.submit(measure, each, manual.read_text()): each.load for each in replays}
+        jobs = {pool.submit(measure, each, manual.read_text(), arguments.wide): each.load for each in replays}
         for job in as_completed(jobs):
             needs = job.result()
             publish(manual_with(manual.read_text(), jobs[job], needs))

@@ -9,7 +9,7 @@ BARS_LEFT, BARS_RIGHT = 320, 730
 BAR_HEIGHT, BAR_PITCH, GROUP_GAP, HEAD_HEIGHT = 14, 16, 11, 88
 SIDES = {"balancer": "plain load balancer", "rival": "best tuned cache-aware rival", "cairn": "Cairn"}
 TITLE = "Engines needed to meet the same latency SLOs (fewer is better)"
-SUBTITLE = "The engines are simulated. Each load replays an hour of public traffic."
+SUBTITLE = "The engines are simulated. Each load replays an hour of public traffic. The coding agents don't wait for their answers."
 # The chart has its own background, because a page's theme can differ from the one that the browser prefers.
 STYLE = """
 text { font: 13px system-ui, -apple-system, "Segoe UI", Helvetica, Arial, sans-serif; fill: #1f2328 }

@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 
 import aggregated
 import pytest
-from fleet_search import ENOUGH, FETCH, FETCH_AFTER, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
+from fleet_search import ENOUGH, FETCH, FETCH_AFTER, Score, Setup, cairn_setups, nearby_rivals, rival_setups, smallest, smallest_balanced
 from headline import (
     BALANCER_SAVING,
     CHART,
@@ -52,10 +52,28 @@ def test_search_finds_the_best_layout_from_any_guess(guess, aggregated, best):
     assert smallest(layouts(aggregated), cairn_setups, Setup("kv", 2, *guess))[0] == Setup("kv", 2, *best)
 
 
-def test_right_guess_needs_five_replays():
+def test_right_guess_needs_few_replays():
     judge = layouts(14)
     smallest(judge, cairn_setups, Setup("kv", 2, 11, 7))
-    assert judge.cache_info().misses == 5
+    assert judge.cache_info().misses <= 12
+
+
+@pytest.mark.parametrize("step", [128, 1_024, 16_384])
+@pytest.mark.parametrize(
+    "search",
+    [
+        lambda judge: smallest(judge, cairn_setups, Setup("kv", 2, 12, 7))[0],
+        lambda judge: smallest(judge, nearby_rivals, Setup("lmetric", 1, 12, 7))[0],
+        lambda judge: smallest(judge, rival_setups, Setup("lmetric", 1, 12, 7))[0],
+        lambda judge: smallest(judge, aggregated.best_step, Setup("kv", 2, 12))[0],
+        lambda judge: smallest(judge, aggregated.every_policy, Setup("lmetric", 1, 12))[0],
+        lambda judge: smallest_balanced(judge, 12, 24),
+    ],
+    ids=["Cairn", "nearby rival", "rival", "aggregated Cairn", "aggregated rival", "balancer"],
+)
+def test_every_side_gets_its_best_step(search, step):
+    best = search(judge_by(lambda it: 0.951 + 0.02 * (it.engines - 10) - 0.005 * abs(math.log2(it.step / step))))
+    assert (best.engines, best.step) == (10, step) and Setup.parse(best.options()) == best
 
 
 @pytest.mark.parametrize("guess", [Setup("lmetric", 1, 16), Setup("max-hit", 2, 9, 6)], ids=str)
@@ -71,10 +89,11 @@ def test_rival_gets_its_best_policy_threshold_ratio_and_routers(guess):
     assert best[:4] == (STICKY, 2, 10, 4) and fewer.engines == 9
 
 
-@pytest.mark.parametrize(("most", "engines"), [(30, 17), (17, 17), (12, 12)])
-def test_balancer_gets_its_better_policy_up_to_the_cap(most, engines):
-    judge = judge_by(lambda it: 0.95 + 0.01 * (it.engines - (17 if it.policy == "round-robin" else 20)))
-    assert smallest_balanced(judge, most) == Setup("round-robin", 1, engines)
+@pytest.mark.parametrize("policy", ["round-robin", "least-tokens"])
+@pytest.mark.parametrize(("guess", "most", "engines"), [(30, 30, 17), (10, 30, 17), (17, 17, 17), (18, 12, 12)])
+def test_balancer_gets_its_best_policy_up_to_the_cap(policy, guess, most, engines):
+    judge = judge_by(lambda it: 0.95 + 0.01 * (it.engines - (17 if it.policy == policy else 20)))
+    assert smallest_balanced(judge, guess, most)[:3] == (policy, 1, engines)
 
 
 def test_slos_out_of_reach_are_an_error():
@@ -128,6 +147,9 @@ def test_readme_and_its_chart_agree_with_the_manual():
     remedy = "run `tests/manual/headline.py --draw`"
     assert f"]({CHART})" in readme and readme_with(readme, manual) == readme, remedy
     assert (ROOT / CHART).read_text() == chart(counts_in(manual)), remedy
+    [chat, *agents] = counts_in(manual)
+    assert "For chat, it saves only one" in readme and chat.balancer - chat.cairn == 1
+    assert "less than half" in readme and all(not each.balancer_is_enough for each in agents)
     assert "at most two engines" in readme and max(each.rival - each.cairn for each in counts_in(manual)) == 2
 
 
