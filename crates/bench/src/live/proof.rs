@@ -55,7 +55,7 @@ use super::{LOAD_INTERVAL_MS, LiveBenchArgs};
 const RUN_OVERHEAD: Duration = Duration::from_secs(15);
 /// `--time-limit` shortens no run below this time.
 const DURATION_MIN: Duration = Duration::from_secs(10);
-/// By default, one of so many parts of a run is the warm-up.
+/// The default warm-up is a run's duration divided by this number.
 const WARMUP_PARTS: u32 = 6;
 
 /// What all steps need.

@@ -21,7 +21,7 @@ const ORDER: [usize; PROMPTS] = [7, 3, 0, 10, 5, 1, 8, 11, 6, 4, 9, 2];
 /// Least length of a prompt, in tokens and in blocks.
 const PROMPT_TOKENS: u32 = 1_100;
 const PROMPT_BLOCKS: u32 = 3;
-/// The first requests overlap for so many tokens, so that a router spreads them over the engines.
+/// Output length of the first requests. It makes them overlap, so that a router spreads them over the engines.
 const OVERLAP_TOKENS: u32 = 16;
 /// Time for KV events to reach a router.
 const EVENT_DELAY: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ pub struct Slos {
 }
 
 impl Slos {
-    /// A response with so many tokens that takes longer has missed an SLO.
+    /// The longest time in which a response with `output_tokens` can meet both SLOs.
     pub fn response_time(self, output_tokens: u32) -> Duration {
         Duration::from_micros(self.ttft.0) + Duration::from_micros(self.tpot.0) * output_tokens.saturating_sub(1)
     }

@@ -12,7 +12,7 @@ use cairn_routing::PolicyConfig;
 
 use super::figures::{RequestTimes, Runs, Slos};
 
-/// A prediction is the mean of so many replays.
+/// Number of replays whose mean is a prediction.
 const SEEDS: u64 = 3;
 /// Fewer requests give no SLO attainment worth the name.
 const REQUESTS_MIN: usize = 16;
@@ -20,9 +20,9 @@ const REQUESTS_MIN: usize = 16;
 const LOSS: f64 = 0.05;
 /// From this loss on, no higher rate is near the limit. A smaller loss may be a single burst.
 const OVERLOAD_LOSS: f64 = 0.3;
-/// The engines are nearly idle at a rate that is so many times lower.
+/// The engines are nearly idle at a rate that is lower by this factor.
 const IDLE_FACTOR: f64 = 20.0;
-/// Each step of the search lowers the rate by one of so many parts.
+/// Each step of the search lowers the rate by about 3 %, the inverse of this number.
 const STEP_PARTS: usize = 33;
 
 /// The trace as it can be sent: without requests that the engines would reject, and with nothing but times, lengths and prefixes.
@@ -99,7 +99,7 @@ impl Load {
         self.trace.rows.iter().map(end).fold(self.duration, Duration::max)
     }
 
-    /// The load with so many requests per second.
+    /// The load at `rate` requests per second.
     pub fn at_rate(&self, rate: f64) -> anyhow::Result<Self> {
         let (duration, all) = (self.duration, self.trace.rows.len());
         let requests = (rate * duration.as_secs_f64()).round() as usize;

@@ -18,7 +18,7 @@ use crate::live::load::{self, Response};
 use crate::live::text::Words;
 use crate::live::traffic::{COMPLETIONS, Traffic};
 
-/// Words that the engine's tokenizer is asked about, and the fewest of them that have to be one token.
+/// Number of words that the engine tokenizes, and the minimum number of them that must be one token each.
 const WORDS_TRIED: usize = 256;
 const WORDS_MIN: usize = 32;
 /// Concurrent requests for that.

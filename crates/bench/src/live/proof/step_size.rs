@@ -103,7 +103,7 @@ fn stalls(step_s: f64, gaps: &[f64]) -> u32 {
     (lost.iter().filter(|own| **own > least).count() as u32).max(1)
 }
 
-/// The size with the most factors of two that cuts `tokens` into about so many `chunks`. Of many chunks, a tenth may be miscounted.
+/// The size with the most factors of two that cuts `tokens` into about `chunks` chunks. Of many chunks, a tenth may be miscounted.
 fn roundest_size(tokens: u32, chunks: u32) -> u32 {
     let least = tokens.div_ceil(chunks + chunks / 10);
     let most = match chunks - chunks / 10 {
