@@ -361,6 +361,11 @@ impl Fleet {
         if let Some((slot, state)) = self.slot(worker).zip(self.by_id_mut(worker)) {
             ledger.set_stages(slot, state.facts.stages);
             ledger.set_group(now, slot, state.facts.lockstep.then_some(state.facts.engine));
+            state.speeds.step_tokens = match state.facts.step_tokens {
+                reported @ 1.. if state.facts.lockstep || state.facts.stages > 1 => reported,
+                _ => DEFAULT_SPEEDS.step_tokens,
+            };
+            ledger.set_group_step(slot, state.speeds.step_tokens);
             if !state.facts.lockstep {
                 (state.speeds.expert_ns_per_token, state.speeds.expert_ns_per_sequence) = (0, 0);
             }

@@ -50,8 +50,8 @@ impl NoHitReason {
                 "the prompt has no block keys; check that its media have stable ids, and raise `tokenize_budget_ms`"
             }
             Self::NoTokenizer => {
-                "the prompt's token ids are unknown: the pool has no tokenizer (set its directory in the router's \
-                 configuration), or the chat template rejected the messages; `degraded` says which"
+                "the prompt's token ids are unknown, because the pool has no tokenizer; set its directory as `tokenizer` \
+                 under [[pool]]"
             }
             Self::NoView => "the router has no view of the index; check that it can reach the index nodes",
             Self::WorkerSilent => {

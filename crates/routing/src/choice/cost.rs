@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::load::stall::DecodeStall;
 use crate::load::utilization::FULL_UTILIZATION;
 use crate::model::loads::{self, ExpectedLoad, Tier};
-use crate::model::speeds::{STEP_TOKENS, is_zero, time_us};
+use crate::model::speeds::{is_zero, time_us};
 use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 
 /// Load penalty on an idle fleet, in percent of the prefill time. The penalty is small, but an unneeded copy of a
@@ -444,7 +444,10 @@ impl Inputs {
         self.group.map_or(0, |group| {
             let most = u64::from(group.backlog_work);
             let step = u64::from(group.step_work);
-            let steps = self.queued_tokens.saturating_add(tokens.into()).div_ceil(STEP_TOKENS);
+            let steps = self
+                .queued_tokens
+                .saturating_add(tokens.into())
+                .div_ceil(self.speeds.step_tokens.max(1).into());
             let own = self.queued_work.saturating_add(work);
             let waited = most.min(step / 2);
             let shared = most.min(steps.saturating_mul(step).saturating_add(waited));
@@ -510,7 +513,7 @@ impl Inputs {
 
     /// Time of the further steps that a prompt of `tokens` needs.
     fn steps_us(&self, tokens: u64) -> u64 {
-        tokens.saturating_mul(self.step_us.into()) / STEP_TOKENS
+        tokens.saturating_mul(self.step_us.into()) / u64::from(self.speeds.step_tokens.max(1))
     }
 
     /// Time until the worker has finished the current prefills.

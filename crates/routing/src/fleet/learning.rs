@@ -7,7 +7,6 @@ use crate::ids::Slot;
 use crate::load::ledger::{Ledger, PrefillPeriod, Progressed};
 use crate::load::meter::Span;
 use crate::model::loads::ExpectedLoad;
-use crate::model::speeds::STEP_TOKENS;
 use crate::model::step::{Amounts, Sample};
 use crate::{LoadReport, Micros, Speeds, Work};
 
@@ -38,7 +37,7 @@ fn work_of(span: &Span, speeds: &Speeds) -> f64 {
 
 /// The prefill work of a full step at the span's mean context length.
 fn step_work(span: &Span, speeds: &Speeds) -> f64 {
-    speeds.work(STEP_TOKENS as u32, (span.context / span.sequences.max(1.0)) as u32) as f64
+    speeds.work(speeds.step_tokens, (span.context / span.sequences.max(1.0)) as u32) as f64
 }
 
 /// `doubtful_work` is prefill work that may belong to the time before or after the span.
@@ -82,7 +81,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         None => (0.0, 0.0, 0.0),
     };
     let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.0.max(1) as f64;
-    let steps = later_steps + trips * (1.0 + first_tokens / STEP_TOKENS as f64);
+    let steps = later_steps + trips * (1.0 + speeds.steps_of(first_tokens));
     // Later prompts delay the response by at most one step for each token. Some engines have larger steps. In a group, the prompts of other
     // ranks also delay the steps of its prefill, and the one that it waits for.
     let delayed_steps = if span.expert_tokens > 0.0 {
@@ -141,7 +140,7 @@ impl Fleet {
         let speeds = &state.speeds;
         let further = f64::from(prefills.prompts.saturating_sub(1));
         // A prompt waits for half of a running step.
-        let steps = 1.0 + span.sequences.min(1.0) / 2.0 + (span.prefill_tokens / STEP_TOKENS as f64).max(further / 2.0);
+        let steps = 1.0 + span.sequences.min(1.0) / 2.0 + speeds.steps_of(span.prefill_tokens).max(further / 2.0);
         let doubtful_work = if prefills.has_open_ends {
             2.0 * work_of(span, speeds)
         } else {

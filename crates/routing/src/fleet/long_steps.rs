@@ -41,7 +41,7 @@ impl Fleet {
         let model = self.model(&state.facts.pool).filter(|_| !trusts_speeds);
         let margin = model.map_or(1.0, |model| model.role(state.facts.role).steps.prefill_margin());
         // A smaller step doesn't lower the bound, because a long context multiplies the work of its tokens.
-        let step_work = STEP_TOKENS.max(state.facts.step_tokens.into());
+        let step_work = u64::from(STEP_TOKENS.max(state.facts.step_tokens));
         state.speeds.prefill_us((margin * work.min(step_work) as f64) as u64)
     }
 }

@@ -12,7 +12,6 @@
 
 use crate::load::ledger::RequestLoad;
 use crate::load::meter::Reading;
-use crate::model::speeds::STEP_TOKENS;
 use crate::units::Prefills;
 use crate::{Load, Micros, Speeds};
 
@@ -76,7 +75,7 @@ pub(crate) fn is_full(depth: u32, prefills: Prefills, work: u64, speeds: &Speeds
 
 /// The prefill work of a full step.
 fn step_work(speeds: &Speeds) -> u64 {
-    STEP_TOKENS.clamp(work_in(LOOKAHEAD, speeds), work_in(STEP_MAX, speeds))
+    u64::from(speeds.step_tokens).clamp(work_in(LOOKAHEAD, speeds), work_in(STEP_MAX, speeds))
 }
 
 fn work_in(time: Micros, speeds: &Speeds) -> u64 {

@@ -4,7 +4,7 @@ use crate::Micros;
 use serde::{Deserialize, Serialize};
 
 /// Prompt tokens in one scheduler step, by the defaults of vLLM and SGLang on large GPUs.
-pub(crate) const STEP_TOKENS: u64 = 8_192;
+pub(crate) const STEP_TOKENS: u32 = 8_192;
 
 /// Speeds before anything was learned, for a 70B model on a node with eight GPUs. 1.4e11 FLOPs per token at 2e15 FLOPs
 /// per second give 70 us, and attention adds 2.62e6 FLOPs for each token of context. 320 KB of KV per token are read at 20 GB/s
@@ -14,6 +14,7 @@ pub const DEFAULT_SPEEDS: Speeds = Speeds {
     prefill_ns_per_token: 70_000,
     attention_tokens: 53_435,
     step_us: 16_000,
+    step_tokens: STEP_TOKENS,
     sequence_ns: 80_000,
     context_ps: 30_000,
     expert_ns_per_token: 0,
@@ -31,6 +32,14 @@ pub(crate) fn is_zero(value: &u32) -> bool {
     *value == 0
 }
 
+fn usual_step() -> u32 {
+    STEP_TOKENS
+}
+
+fn is_usual_step(tokens: &u32) -> bool {
+    *tokens == STEP_TOKENS
+}
+
 /// Speeds of one worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Speeds {
@@ -42,6 +51,10 @@ pub struct Speeds {
     pub attention_tokens: u32,
     /// Fixed time of a scheduler step.
     pub step_us: u32,
+    /// Most prompt tokens in a step. Only DP groups and pipelines have their reported size here, because their ranks and stages wait
+    /// for each other's steps. For other workers, the learned costs make up for another size.
+    #[serde(default = "usual_step", skip_serializing_if = "is_usual_step")]
+    pub step_tokens: u32,
     /// Time that each decoding sequence adds to a step.
     pub sequence_ns: u32,
     /// Time that each context token of a decoding sequence adds to a step.
@@ -87,6 +100,11 @@ impl Speeds {
         u64::from(new).saturating_add(pairs(new, cached) / u64::from(self.attention_tokens.max(1)))
     }
 
+    /// The number of full steps that `tokens` of prompts fill.
+    pub(crate) fn steps_of(&self, tokens: f64) -> f64 {
+        tokens / f64::from(self.step_tokens)
+    }
+
     /// Time of a prefill of `work` on an idle worker.
     pub(crate) fn prefill_us(&self, work: u64) -> u64 {
         u64::from(self.prefill_start_us).saturating_add(time_us(work, self.prefill_ns_per_token))
@@ -126,7 +144,7 @@ impl Speeds {
     /// time. The prompts are assumed to have the length `context`.
     pub(crate) fn token_us(&self, step_us: f64, share: f64, context: u32) -> f64 {
         let with_full_steps =
-            step_us + time_us(self.work(STEP_TOKENS as u32, context / 2), self.prefill_ns_per_token) as f64;
+            step_us + time_us(self.work(self.step_tokens, context / 2), self.prefill_ns_per_token) as f64;
         (step_us / (1.0 - share).max(1e-3)).min(with_full_steps)
     }
 

@@ -14,7 +14,7 @@ use super::reservations::QueueReservations;
 use super::view::WorkerView;
 use crate::choice::shortlist::SMALL_POOL;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
-use crate::model::speeds::{STEP_TOKENS, time_us};
+use crate::model::speeds::time_us;
 use crate::units::Prefills;
 use crate::{IneligibleReason, Micros};
 
@@ -412,7 +412,7 @@ impl AdmissionCheck<'_> {
     /// step.
     fn would_idle_in_group(&self) -> bool {
         let load = &self.worker.load;
-        load.group.waiting > load.waiting() && load.prefill_tokens().0 < 2 * STEP_TOKENS
+        load.group.waiting > load.waiting() && load.prefill_tokens().0 < 2 * u64::from(self.worker.speeds.step_tokens)
     }
 }
 

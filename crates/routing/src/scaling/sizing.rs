@@ -5,7 +5,6 @@
 
 use super::arrivals::Workload;
 
-use crate::model::speeds::STEP_TOKENS;
 use crate::{Micros, Speeds, Targets};
 
 /// Maximum utilization of a worker's time, slots and memory. An autoscaler tolerates a tenth more.
@@ -172,7 +171,7 @@ impl ServiceStage {
         Self {
             prefills: prefills.collect(),
             start_s: f64::from(speeds.prefill_start_us.max(1)) / 1e6,
-            steps_per_prefill_s: 1.0 / (STEP_TOKENS as f64 * token_s),
+            steps_per_prefill_s: 1.0 / (f64::from(speeds.step_tokens) * token_s),
             transfer_s: speeds.transfer_us(load.own_tokens as u32) as f64 / 1e6,
             steps,
             step_s: f64::from(speeds.step_us) / 1e6 + (own_s - shared_s),

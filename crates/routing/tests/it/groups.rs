@@ -73,6 +73,32 @@ fn long_prompt_avoids_the_group_of_young_responses_through_any_router() {
 }
 
 #[test]
+fn prompt_waits_less_for_the_small_steps_of_other_ranks() {
+    let queue_us = |lockstep, step_tokens| {
+        let ranks = engines(1, lockstep).into_iter();
+        let mut routing = core(
+            1,
+            &Vec::from_iter(ranks.map(|facts| WorkerFacts { step_tokens, ..facts })),
+        );
+        let _long = [0, 1, 2, 3].map(|rank| {
+            let tokens = if rank == 0 { LONG } else { 2_000 };
+            send(
+                &mut routing,
+                60_000,
+                rank,
+                tokens,
+                RequestEvent::Arrived(Claim::default()),
+            )
+        });
+        let (decision, _) = (routing.explain(ms(60_000), &request(100), &cold, Claim::default())).unwrap();
+        decision.terms.queue_us
+    };
+    assert!(queue_us(true, 512) < queue_us(true, 0) * 2 / 3);
+    assert_eq!(queue_us(true, 8_192), queue_us(true, 0));
+    assert_eq!(queue_us(false, 512), queue_us(false, 0));
+}
+
+#[test]
 fn prompt_that_would_wait_goes_at_once_beside_a_longer_one() {
     let (mut routing, mut other) = (core(1, &engines(2, true)), core(2, &engines(2, true)));
     let _young = [0, RANKS].map(|worker| respond(&mut routing, 60_000, worker));

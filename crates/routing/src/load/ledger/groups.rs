@@ -11,7 +11,7 @@ use super::timing::Period;
 use super::{Ledger, Load};
 use crate::ids::Slot;
 use crate::load::meter::{Meter, Prefilled};
-use crate::model::speeds::{STEP_TOKENS, time_us};
+use crate::model::speeds::time_us;
 use crate::{DEFAULT_SPEEDS, Micros, ParallelPrefill, Slack, Speeds};
 
 /// The load on all ranks of a worker's DP group. All fields are 0 for a worker outside a group.
@@ -131,7 +131,7 @@ impl Load {
             return ParallelPrefill::default();
         }
         let own = self.backlog_work(speeds).0 as f64;
-        let running = f64::from(group.running_work) / f64::from(group.step_work.max(1)) * STEP_TOKENS as f64;
+        let running = f64::from(group.running_work) / f64::from(group.step_work.max(1)) * f64::from(speeds.step_tokens);
         ParallelPrefill {
             work: group.backlog_work.saturating_sub(group.running_work.max(own as u32)),
             tokens: (f64::from(group.longest_tokens) - running.max(own * self.tokens_per_work())) as u32,
@@ -201,6 +201,13 @@ impl Ledger {
 
     pub(crate) fn has_groups(&self) -> bool {
         !self.groups.all.is_empty()
+    }
+
+    /// Sets the step of a worker's group. It must agree with the ranks' own, also before an engine's first report.
+    pub(crate) fn set_group_step(&mut self, slot: Slot, tokens: u32) {
+        if let Some(group) = self.group_mut(slot) {
+            group.speeds.step_tokens = tokens;
+        }
     }
 
     /// Sets the speeds used to estimate the prefill progress of a worker's group.
@@ -292,8 +299,8 @@ impl Ledger {
         }
         let token_ns = f64::from(speeds.prefill_ns_per_token) / least_mix
             + computing * f64::from(speeds.expert_ns_per_token)
-            + f64::from(speeds.prefill_start_us) * 1e3 / STEP_TOKENS as f64;
-        sum.step_work = (STEP_TOKENS as f64 / least_mix) as u32;
+            + f64::from(speeds.prefill_start_us) * 1e3 / f64::from(speeds.step_tokens);
+        sum.step_work = (f64::from(speeds.step_tokens) / least_mix) as u32;
         let idle = if group.load.backlog_work == 0 { now } else { group.idle };
         if now.since(idle).0 > u64::from(speeds.step_us) || sum.own_waiting < sum.waiting {
             sum.running_work = sum.backlog_work.min(sum.step_work / 2);

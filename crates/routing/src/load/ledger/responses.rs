@@ -12,7 +12,7 @@ use super::{Ledger, ReservationId, Stage};
 use crate::ids::Slot;
 use crate::load::meter::Reading;
 use crate::model::slack::{ResponseProgress, Slack, StepForecast, TpotSlo};
-use crate::model::speeds::{STEP_TOKENS, time_us};
+use crate::model::speeds::time_us;
 use crate::{Load, Micros, Speeds};
 
 /// A summary is made again after this time, and when the worker's requests have changed.
@@ -204,7 +204,7 @@ impl Ledger {
                     + speeds.experts_us(span.expert_sequences);
                 let steps = (span.took.0 as f64 - stall_us(work as u64) - experts_us(span.expert_tokens))
                     / past_step_us.max(1.0);
-                let tokens = seen.1 + steps.max(span.prefill_tokens / STEP_TOKENS as f64);
+                let tokens = seen.1 + steps.max(speeds.steps_of(span.prefill_tokens));
                 (tokens, now.since(found.since).0 as f64 + backlog_us)
             } else {
                 let own_us = alike.len() as f64 * stall_us(found.demand.new_work.0);
