@@ -1,7 +1,8 @@
 //! The queue between the threads that log and standard error, so that a reader who stalls can't stop the process.
 //!
 //! `tracing-appender` limits its queue in lines instead of bytes, drops the newest lines, and gives up a second after the
-//! exit begins. Here the oldest lines are dropped, because the last ones say why a process ended.
+//! exit begins. Here the oldest lines are dropped, because the last ones say why a process ended. Lines of the access log go
+//! first, and never displace others.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use tracing_subscriber::fmt::MakeWriter;
 
 /// Most bytes that wait: several thousand lines of the access log.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
@@ -51,9 +53,13 @@ pub(crate) fn register_metric(registry: &mut Registry) {
 }
 
 /// Starts the queue of standard error. The messages of panics use it too.
-pub(crate) fn start() -> io::Result<Arc<LogQueue>> {
+pub(crate) fn start() -> io::Result<LineWriter> {
+    let writer = |queue: &Arc<LogQueue>| LineWriter {
+        queue: Arc::clone(queue),
+        is_of_access_log: false,
+    };
     if let Some(queue) = STDERR.get() {
-        return Ok(Arc::clone(queue));
+        return Ok(writer(queue));
     }
     let started = LogQueue::start(io::stderr(), QUEUED_BYTES_MAX, DROPPED.clone())?;
     let queue = STDERR.get_or_init(|| started);
@@ -68,7 +74,7 @@ pub(crate) fn start() -> io::Result<Arc<LogQueue>> {
         queue.push(describe(panic).into_bytes());
         queue.flush(PANIC_FLUSH_MAX, PANIC_FLUSH_MAX);
     }));
-    Ok(Arc::clone(queue))
+    Ok(writer(queue))
 }
 
 fn describe(panic: &PanicHookInfo<'_>) -> String {
@@ -82,7 +88,7 @@ fn describe(panic: &PanicHookInfo<'_>) -> String {
 }
 
 /// Lines that wait for the thread that writes them.
-pub(crate) struct LogQueue {
+struct LogQueue {
     state: Mutex<State>,
     line_added: Condvar,
     line_written: Condvar,
@@ -90,15 +96,38 @@ pub(crate) struct LogQueue {
     dropped: Counter,
 }
 
+struct Line {
+    text: Vec<u8>,
+    is_of_access_log: bool,
+}
+
+/// Puts the lines of one kind into a queue.
+#[derive(Clone)]
+pub(crate) struct LineWriter {
+    queue: Arc<LogQueue>,
+    is_of_access_log: bool,
+}
+
 #[derive(Default)]
 struct State {
-    lines: VecDeque<Vec<u8>>,
+    lines: VecDeque<Line>,
     /// The size of `lines`.
     bytes: usize,
+    /// The number of `lines` that belong to the access log.
+    access_lines: usize,
     /// Whether a line has left the queue, but isn't written yet.
     is_writing: bool,
     /// Lines that were dropped since the last warning.
     unreported: u64,
+}
+
+impl State {
+    fn remove(&mut self, at: usize) -> Option<Vec<u8>> {
+        let line = self.lines.remove(at)?;
+        self.bytes -= line.text.len();
+        self.access_lines -= usize::from(line.is_of_access_log);
+        Some(line.text)
+    }
 }
 
 impl LogQueue {
@@ -117,17 +146,25 @@ impl LogQueue {
         Ok(queue)
     }
 
-    fn push(&self, line: Vec<u8>) {
+    fn push(&self, text: Vec<u8>) {
+        self.push_line(Line {
+            text,
+            is_of_access_log: false,
+        });
+    }
+
+    fn push_line(&self, line: Line) {
         let mut state = self.state.lock();
-        while state.bytes + line.len() > self.bytes_max
-            && let Some(oldest) = state.lines.pop_front()
-        {
-            state.bytes -= oldest.len();
+        state.bytes += line.text.len();
+        state.access_lines += usize::from(line.is_of_access_log);
+        state.lines.push_back(line);
+        while state.bytes > self.bytes_max && state.lines.len() > 1 {
+            let mut lines = state.lines.iter();
+            let first = lines.position(|line| line.is_of_access_log || state.access_lines == 0);
+            state.remove(first.unwrap_or_default());
             state.unreported += 1;
             self.dropped.inc();
         }
-        state.bytes += line.len();
-        state.lines.push_back(line);
         drop(state);
         self.line_added.notify_one();
     }
@@ -161,8 +198,7 @@ impl LogQueue {
     fn take_line(&self) -> Vec<u8> {
         let mut state = self.state.lock();
         loop {
-            if let Some(line) = state.lines.pop_front() {
-                state.bytes -= line.len();
+            if let Some(line) = state.remove(0) {
                 state.is_writing = true;
                 return line;
             }
@@ -179,9 +215,27 @@ impl LogQueue {
 }
 
 /// `tracing-subscriber` writes each event with one call.
-impl Write for &LogQueue {
+impl<'a> MakeWriter<'a> for LineWriter {
+    type Writer = Self;
+
+    fn make_writer(&'a self) -> Self {
+        self.clone()
+    }
+
+    fn make_writer_for(&'a self, event: &tracing::Metadata<'_>) -> Self {
+        Self {
+            is_of_access_log: event.target() == crate::ACCESS_LOG,
+            ..self.clone()
+        }
+    }
+}
+
+impl Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line.to_vec());
+        self.queue.push_line(Line {
+            text: line.to_vec(),
+            is_of_access_log: self.is_of_access_log,
+        });
         Ok(line.len())
     }
 
@@ -232,6 +286,23 @@ mod tests {
         );
         assert!(before_last.len() <= 10, "{before_last:?}");
         assert_eq!(queue.dropped.get(), 99 - before_last.len() as u64);
+    }
+
+    #[test]
+    fn access_log_displaces_no_other_line() {
+        let (pipe, reader) = sync_channel(0);
+        let queue = LogQueue::start(Pipe(pipe), 10, Counter::default()).unwrap();
+        for number in 0..=200 {
+            queue.push_line(Line {
+                text: vec![number],
+                is_of_access_log: number % 40 != 0,
+            });
+        }
+        let written = reader.iter().flatten().take_while(|line| *line != 200);
+        assert_eq!(
+            Vec::from_iter(written.filter(|line| line % 40 == 0)),
+            [0, 40, 80, 120, 160]
+        );
     }
 
     #[test]
