@@ -155,7 +155,8 @@ class Generator:
                 whole = {"type": "message", "id": f"m{turn}", "status": "completed", "role": "assistant", "content": parts}
                 answer: Json = whole if self.chance(0.7) else {"role": "assistant", "content": self.text()}
                 items.append(answer | self.maybe(0.2, phase=["commentary" if calls else "final_answer"]))
-            items += [{"type": "function_call", "call_id": name, "name": "f0", "arguments": json.dumps(given)} for name, given in calls]
+            called = {"type": "function_call", "name": "f0"} | self.maybe(0.3, namespace=["goals"])
+            items += [called | {"call_id": name, "arguments": json.dumps(given)} for name, given in calls]
             for name, _ in calls:
                 output = self.content("input_text", image) if self.chance(0.3) else self.text()
                 items.append({"type": "function_call_output", "call_id": name, "output": output})
@@ -165,5 +166,8 @@ class Generator:
         body |= self.maybe(0.1, chat_template_kwargs=[{"enable_thinking": False}, {"reasoning_effort": "low"}])
         if functions := self.functions("parameters"):
             body["tools"] = [{"type": "function"} | function for function in functions]
+            # Codex sends these in each request.
+            goals = {"type": "namespace", "name": "goals", "description": self.text(), "tools": list(body["tools"])}
+            body["tools"] += [goals] * self.chance(0.4) + [{"type": "web_search", "external_web_access": False}] * self.chance(0.4)
             body |= self.maybe(0.4, tool_choice=["auto", "none", "required", {"type": "function", "name": "f0"}])
         return body

@@ -17,7 +17,7 @@ HELLO = {"model": "m", "max_tokens": 12, "messages": [{"role": "user", "content"
 
 
 def messages(request):
-    """`/v1/messages` as vLLM answers it. The simulated engine doesn't have that path."""
+    """`/v1/messages` as vLLM answers it, with a fixed text."""
     usage, block = {"input_tokens": 9, "output_tokens": 2}, {"type": "text", "text": "Hi there"}
     message = {"id": "1", "type": "message", "role": "assistant", "model": "claude", "content": [block], "usage": usage}
     if not request.json().get("stream"):

@@ -2,6 +2,7 @@
 
 mod cache;
 mod control;
+pub(crate) mod converted;
 mod embeddings;
 mod fields;
 mod generate;
@@ -91,6 +92,9 @@ impl Drop for LoadGuard {
 pub(crate) async fn handle(engine: &Arc<Engine>, call: Call) -> Result<Reply, EngineStopped> {
     match route(engine, &call).await {
         Ok(reply) => Ok(reply),
+        Err(Failure::Api(error)) if call.path.starts_with("/v1/messages") => {
+            Ok(json_reply(error.status, &converted::messages::error(&error)))
+        }
         Err(Failure::Api(error)) => Ok(error.into_reply()),
         Err(Failure::EngineStopped) => Err(EngineStopped),
     }
@@ -103,7 +107,7 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
     authenticate(engine, call)?;
     let computes = matches!(
         call.path.as_str(),
-        "/v1/chat/completions" | "/v1/completions" | "/v1/embeddings" | "/health"
+        "/v1/chat/completions" | "/v1/completions" | "/v1/messages" | "/v1/responses" | "/v1/embeddings" | "/health"
     );
     if computes && Faults::consume(&engine.faults.unavailable) {
         return Err(ApiError::status(
@@ -123,6 +127,9 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
     match call.path.as_str() {
         "/v1/chat/completions" if post => generate::chat(engine, call).await,
         "/v1/completions" if post => generate::text(engine, call).await,
+        "/v1/messages" if post => converted::generate(engine, call, converted::Api::Messages).await,
+        "/v1/responses" if post => converted::generate(engine, call, converted::Api::Responses).await,
+        "/v1/messages/count_tokens" if post => Ok(converted::count_tokens(engine, call)?),
         "/v1/embeddings" if post => embeddings::embeddings(engine, call).await,
         "/v1/models" if get => Ok(models::list(engine)),
         "/model_info" if get && engine.config.events.event_format.is_sglang() => Ok(models::info(engine)),
@@ -192,9 +199,11 @@ fn queue_full(call: &Call) -> Reply {
 }
 
 fn unknown(call: &Call) -> Reply {
-    const KNOWN: [&str; 6] = [
+    const KNOWN: [&str; 8] = [
         "/v1/chat/completions",
         "/v1/completions",
+        "/v1/messages",
+        "/v1/responses",
         "/v1/embeddings",
         "/v1/models",
         "/tokenize",

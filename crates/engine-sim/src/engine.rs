@@ -108,6 +108,7 @@ pub(crate) struct Engine {
     /// The hosts that may connect to the event sockets.
     pub(crate) hosts: AdmittedHosts,
     pub(crate) tokens: Arc<ModelTokens>,
+    pub(crate) converter: crate::Converter,
     pub(crate) generator: TextGenerator,
     pub(crate) ids: RequestIds,
     pub(crate) faults: Faults,
@@ -130,7 +131,7 @@ impl Engine {
     pub(crate) async fn new(
         config: Config,
         credentials: Credentials,
-        tokens: Arc<ModelTokens>,
+        (tokens, converter): (Arc<ModelTokens>, crate::Converter),
         generator: TextGenerator,
         side_channel: Option<SocketAddr>,
     ) -> Result<Self, StartRanksError> {
@@ -152,6 +153,7 @@ impl Engine {
             credentials,
             hosts,
             tokens,
+            converter,
             generator,
             side_channel,
         })

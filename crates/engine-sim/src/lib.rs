@@ -19,8 +19,9 @@ mod server;
 mod text_generator;
 mod transfer;
 
+pub use api::converted::Converter;
 pub use config::{
     ADAPTERS_MAX, AdapterConfig, CacheConfig, Config, ConfigError, EventsConfig, RANKS_MAX, ResponsesConfig,
     SchedulerConfig, TimingConfig, TransferConfig,
 };
-pub use running::{EventEndpoints, Running, StartError, check, start};
+pub use running::{EventEndpoints, Running, StartError, check, start, start_with};

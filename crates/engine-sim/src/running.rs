@@ -13,6 +13,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::Converter;
 use crate::config::{Config, ConfigError};
 use crate::engine::{Engine, StartRanksError};
 use crate::text_generator::TextGenerator;
@@ -77,11 +78,19 @@ pub struct Running {
     tasks: TaskTracker,
 }
 
-/// Starts an engine.
+/// Starts an engine that rejects all bodies at `/v1/messages` and `/v1/responses`.
 pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, StartError>> + Send>> {
+    start_with(config, |_, _, _, _| None)
+}
+
+/// Starts an engine that serves `/v1/messages` and `/v1/responses` with this `converter`.
+pub fn start_with(
+    config: Config,
+    converter: Converter,
+) -> Pin<Box<dyn Future<Output = Result<Running, StartError>> + Send>> {
     // Boxed, so that this crate compiles the future once; otherwise every binary that starts an engine compiles the
     // future again.
-    Box::pin(open(config))
+    Box::pin(open(config, converter))
 }
 
 /// Checks a configuration and the referenced files. Opens no port and writes nothing.
@@ -97,7 +106,7 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     Ok(())
 }
 
-async fn open(config: Config) -> Result<Running, StartError> {
+async fn open(config: Config, converter: Converter) -> Result<Running, StartError> {
     let config = config.with_file_read()?;
     let credentials = config.security.load()?;
     credentials.watch(|_, _, _| ());
@@ -124,7 +133,15 @@ async fn open(config: Config) -> Result<Running, StartError> {
         Some(side) => Some(local(side, config.transfer.listen, "transfer.listen")?),
         None => None,
     };
-    let engine = match Engine::new(config, credentials, Arc::new(tokens), generator, side_channel).await {
+    let engine = match Engine::new(
+        config,
+        credentials,
+        (Arc::new(tokens), converter),
+        generator,
+        side_channel,
+    )
+    .await
+    {
         Ok(engine) => Arc::new(engine),
         Err(StartRanksError::Events(error)) => return Err(StartError::Events(error)),
         Err(StartRanksError::Directory(error)) => return Err(StartError::Directory(error)),

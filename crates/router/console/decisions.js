@@ -75,7 +75,7 @@ class Search extends Component {
       if (target.value === "") location.hash = addressOf("");
     };
     return html`<form role="search" onSubmit=${submit}>
-      <input id="filter" type="search" placeholder="Request, response or trace id ( / )" aria-label="Find a request by its id" value=${text} onInput=${type} />
+      <input id="filter" type="search" placeholder="Request, session, response or trace id ( / )" aria-label="Find a request by its id" value=${text} onInput=${type} />
       <button type="submit">Find</button>
     </form>`;
   }

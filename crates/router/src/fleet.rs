@@ -5,6 +5,7 @@
 //! an engine's models change.
 
 pub(crate) mod adapter_versions;
+pub(crate) mod alias_patterns;
 pub(crate) mod chat_rules;
 pub(crate) mod cluster;
 pub(crate) mod common_pauses;
@@ -103,6 +104,8 @@ pub(crate) struct Section {
     /// Whether an engine has served the name, as far as this router remembers.
     pub was_served: bool,
     pub is_adapter: bool,
+    /// The adapters that the section expects.
+    pub adapters: BTreeSet<String>,
     /// The keys without effect: the section names an adapter, or another section of the pool has other values.
     pub ignored: BTreeSet<&'static str>,
 }

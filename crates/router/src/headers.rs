@@ -15,6 +15,8 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const CORS_PREFIX: &str = "access-control-";
 /// Id of a request, from the client or generated here.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// The header in which Anthropic's SDK finds the id of a request.
+const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 /// The API key that Anthropic's clients send.
 pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 /// Further headers with a tenant's key, as clients of Azure and LiteLLM send them.
@@ -207,6 +209,15 @@ fn is_router_only(name: &HeaderName) -> bool {
 /// Whether a header is never forwarded, in either direction.
 fn is_local(name: &HeaderName) -> bool {
     HOP_BY_HOP.contains(name) || name.as_str().starts_with(INTERNAL_PREFIX)
+}
+
+/// Repeats the id of a response to `path` where Anthropic's SDK looks for it. An id of a hosted model's provider stays.
+pub(crate) fn repeat_request_id(path: &str, response: &mut HeaderMap) {
+    if path.starts_with("/v1/messages")
+        && let Some(id) = response.get(REQUEST_ID).cloned()
+    {
+        response.entry(ANTHROPIC_REQUEST_ID).or_insert(id);
+    }
 }
 
 #[cfg(test)]

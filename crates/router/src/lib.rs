@@ -69,7 +69,9 @@ pub use config::{
     Config, ConfigError, EngineConfig, Follow, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig,
     QueueConfig, SAVED_FILE, TenantConfig, TrainingConfig, finding_of, key_entry,
 };
+pub use fleet::routers::GoneRouter;
 pub use live::files::listed_tenants;
 pub use live::{document, stays_closed};
 pub use operator::pool_summaries::pool_summary_json;
 pub use start::{Running, StartError, check, check_settings, start};
+pub use tokenize::conversion::for_engines::chat_completion_of;

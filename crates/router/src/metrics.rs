@@ -2,6 +2,7 @@
 //! the configuration or the fleet.
 
 pub(crate) mod at_zero;
+pub(crate) mod deleted;
 pub(crate) mod distribution;
 pub(crate) mod exits;
 pub(crate) mod features;
@@ -168,6 +169,12 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
+    /// Ends the series of the tenants and models that no longer exist, after time for a last scrape.
+    pub(crate) fn forget_deleted(&self, existing: deleted::Existing<'_>, now: std::time::Instant) {
+        self.traffic.forget_deleted(existing, now);
+        self.savings.forget_deleted(existing, now);
+    }
+
     /// Registers all metrics in a new registry.
     pub(crate) fn new() -> Self {
         let registry = SharedRegistry::new();

@@ -6,6 +6,7 @@ mod ending;
 pub(crate) mod error_event;
 pub(crate) mod event;
 pub(crate) mod fault;
+mod marks;
 pub(crate) mod model_name;
 pub(crate) mod pooling;
 pub(crate) mod reader;

@@ -87,6 +87,7 @@ const ON_REQUEST: &[Check] = &[
     ("install-newest-vllm", &["install"], Install("tests/real/setup_newest.sh")),
     ("install-dialects", &["install", "install-vllm", "install-sglang"], Install("tests/dialects/setup.sh")),
     ("install-routers", &["install"], Install("tests/paced/setup_routers.sh")),
+    ("install-agents", &["install"], Install("tests/paced/setup_agents.sh")),
     ("build-debug", &[], Run("cargo test --workspace --no-run")),
     ("build-comparison", &[], Run("cargo build --release --locked --manifest-path tests/comparison/Cargo.toml")),
     ("comparison", &[], Run("cargo check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),

@@ -9,10 +9,11 @@ use cairn_blocks::Token;
 use cairn_fleet::engine_model::{Completion, Finish, FinishReason, Output, Request, SubmitError};
 use cairn_telemetry::propagation;
 use http::{HeaderMap, StatusCode};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 
+use super::converted::Api;
 use super::fields::{self, Fields};
 use super::request::{CHOICES_MAX, GenerationParams, Kind, Transfer};
 use super::stream::EventStream;
@@ -64,24 +65,33 @@ impl Choice {
 /// `/v1/chat/completions`.
 pub(crate) async fn chat(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
     let body = fields::object(&call.body)?;
-    let mut params = GenerationParams::read(engine, Kind::Chat, &body)?;
-    let transfer = params.transfer.clone();
-    let started = async {
-        params.resolve_model(engine, &body)?;
-        let prompt = prompts::chat(engine, body)?;
-        start(engine, call, params, vec![prompt]).await
-    };
-    respond(release_if_rejected(transfer, started.await)?).await
+    let params = GenerationParams::read(engine, Kind::Chat, &body)?;
+    let name = Map::from_iter(
+        body.get_key_value("model")
+            .map(|(key, name)| (key.clone(), name.clone())),
+    );
+    serve(engine, call, params, &name, || Ok(vec![prompts::chat(engine, body)?])).await
 }
 
 /// `/v1/completions`.
 pub(crate) async fn text(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
     let body = fields::object(&call.body)?;
-    let mut params = GenerationParams::read(engine, Kind::Text, &body)?;
+    let params = GenerationParams::read(engine, Kind::Text, &body)?;
+    serve(engine, call, params, &body, || prompts::text(engine, &Fields(&body))).await
+}
+
+/// Resolves the model that `body` names, makes the prompts, and responds.
+pub(super) async fn serve(
+    engine: &Arc<Engine>,
+    call: &Call,
+    mut params: GenerationParams,
+    body: &Map<String, Value>,
+    prompts: impl FnOnce() -> Result<Vec<Vec<Token>>, ApiError>,
+) -> Result<Reply, Failure> {
     let transfer = params.transfer.clone();
     let started = async {
-        params.resolve_model(engine, &body)?;
-        let prompts = prompts::text(engine, &Fields(&body))?;
+        params.resolve_model(engine, body)?;
+        let prompts = prompts()?;
         start(engine, call, params, prompts).await
     };
     respond(release_if_rejected(transfer, started.await)?).await
@@ -136,10 +146,14 @@ async fn start(
         .request_id
         .clone()
         .unwrap_or_else(|| uuid::Uuid::new_v4().simple().to_string());
+    let id = match params.api {
+        Some(Api::Responses) => params.request_id.clone().unwrap_or(format!("resp_{unique}")),
+        Some(Api::Messages) | None => format!("{prefix}-{unique}"),
+    };
     let (sender, outputs) = mpsc::unbounded_channel();
     let mut generation = Generation {
         engine: engine.clone(),
-        id: format!("{prefix}-{unique}"),
+        id,
         created: unix_seconds() as u64,
         prompts: prompts.into_iter().map(Arc::from).collect(),
         choices: Vec::new(),
@@ -329,6 +343,15 @@ async fn complete_response(mut generation: Generation) -> Result<Reply, Failure>
         }
     }
     generation.record();
+    let mut body = match generation.params.api {
+        Some(api) => api.whole(&generation, &generation.decode(&generation.choices[0].tokens)?),
+        None => completion(&generation)?,
+    };
+    body["kv_transfer_params"] = generation.transfer_params().unwrap_or(Value::Null);
+    Ok(json_reply(StatusCode::OK, &body))
+}
+
+fn completion(generation: &Generation) -> Result<Value, ApiError> {
     let mut body = json!({
         "id": generation.id,
         "object": if generation.params.kind == Kind::Chat { "chat.completion" } else { "text_completion" },
@@ -336,15 +359,14 @@ async fn complete_response(mut generation: Generation) -> Result<Reply, Failure>
         "model": generation.params.model,
     });
     let choices: Result<Vec<Value>, ApiError> = (0..generation.choices.len())
-        .map(|index| complete_choice(&generation, index))
+        .map(|index| complete_choice(generation, index))
         .collect();
     body["choices"] = Value::Array(choices?);
     body["usage"] = generation.usage();
     if generation.params.kind == Kind::Chat && generation.params.return_token_ids {
         body["prompt_token_ids"] = json!(&*generation.prompts[0]);
     }
-    body["kv_transfer_params"] = generation.transfer_params().unwrap_or(Value::Null);
-    Ok(json_reply(StatusCode::OK, &body))
+    Ok(body)
 }
 
 pub(crate) fn transfer_failed() -> ApiError {
@@ -356,15 +378,11 @@ pub(crate) fn transfer_failed() -> ApiError {
 
 fn complete_choice(generation: &Generation, index: usize) -> Result<Value, ApiError> {
     let choice = &generation.choices[index];
-    let text = |tokens: &[Token]| {
-        let decoded = generation.engine.tokens.decode(tokens, true);
-        decoded.map_err(|error| ApiError::status(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
-    };
-    let mut content = text(&choice.tokens)?;
+    let mut content = generation.decode(&choice.tokens)?;
     let reason = finish_reason(choice.finish.as_ref());
     let prompt = &generation.prompts[choice.prompt];
     if generation.params.echo {
-        content.insert_str(0, &text(prompt)?);
+        content.insert_str(0, &generation.decode(prompt)?);
     }
     let mut value = match generation.params.kind {
         Kind::Chat => json!({
@@ -405,12 +423,28 @@ impl Generation {
             "total_tokens": prompt + completion,
             "completion_tokens": completion,
         });
-        usage["prompt_tokens_details"] = if self.engine.config.responses.prompt_tokens_details {
-            json!({"cached_tokens": self.cached()})
-        } else {
-            Value::Null
-        };
+        usage["prompt_tokens_details"] = json!(self.reported_cached().map(|cached| json!({"cached_tokens": cached})));
         usage
+    }
+
+    /// The cached prompt tokens, if the engine reports them.
+    pub(crate) fn reported_cached(&self) -> Option<u64> {
+        self.engine
+            .config
+            .responses
+            .prompt_tokens_details
+            .then(|| self.cached())
+    }
+
+    /// Whether the first choice has ended at its limit of tokens.
+    pub(crate) fn has_reached_limit(&self) -> bool {
+        let finish = self.choices.first().and_then(|choice| choice.finish.as_ref());
+        finish.is_some_and(|finish| finish.reason == FinishReason::Length)
+    }
+
+    pub(crate) fn decode(&self, tokens: &[Token]) -> Result<String, ApiError> {
+        let decoded = self.engine.tokens.decode(tokens, true);
+        decoded.map_err(|error| ApiError::status(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     }
 
     /// Cached prompt tokens, counted in the first finished choice of each prompt.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::{Map, Value};
 
+use super::converted::Api;
 use super::fields::Fields;
 use crate::engine::Engine;
 use crate::http::ApiError;
@@ -44,6 +45,8 @@ pub(crate) enum Transfer {
 /// Parameters of a generation request.
 pub(crate) struct GenerationParams {
     pub(crate) kind: Kind,
+    /// The API of a request that has become a chat.
+    pub(crate) api: Option<Api>,
     /// Model name in the request.
     pub(crate) model: String,
     pub(crate) adapter: Option<Arc<str>>,
@@ -101,6 +104,7 @@ impl GenerationParams {
         check_sampling(&fields)?;
         Ok(Self {
             kind,
+            api: None,
             model: String::new(),
             adapter: None,
             salt: salt.map(Arc::from),

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cairn_fleet::engine_model::{FinishReason, Output};
 use serde_json::{Value, json};
 
+use super::converted::{Api, Progress, messages};
 use super::generate::{Generation, finish_reason, transfer_failed};
 use super::request::Kind;
 use crate::engine::{Faults, Hang};
@@ -21,6 +22,8 @@ pub(crate) struct EventStream {
     /// Number of chunks before a simulated abort. `None`: no abort.
     abort_after: Option<usize>,
     done: bool,
+    /// Number of events so far, at an API that names its events.
+    named: u64,
 }
 
 /// Position of the incremental detokenizer in the tokens of one choice. Text that ends inside a character is held back.
@@ -44,13 +47,18 @@ impl EventStream {
         let mut decoded: Vec<DecodePosition> = Vec::new();
         decoded.resize_with(generation.choices.len(), DecodePosition::default);
         let abort_after = abort.then(|| generation.engine.faults.cut_after.load(Ordering::Relaxed));
-        Self {
+        let mut stream = Self {
             generation,
             decoded,
             ready: VecDeque::new(),
             abort_after,
             done: false,
+            named: 0,
+        };
+        if let Some(api) = stream.generation.params.api {
+            stream.push_named(api, api.events(&stream.generation, Progress::Accepted));
         }
+        stream
     }
 
     /// Returns the next chunk of the body.
@@ -86,6 +94,9 @@ impl EventStream {
             .finish
             .as_ref()
             .is_some_and(|finish| finish.reason == FinishReason::TransferFailed);
+        if let Some(api) = self.generation.params.api {
+            return self.handle_converted(api, (!failed).then_some(output));
+        }
         if failed {
             self.push(&transfer_failed().to_json());
             self.push_done();
@@ -119,6 +130,43 @@ impl EventStream {
             }
             self.generation.record();
             self.push_done();
+        }
+    }
+
+    /// Handles an output of a request that has become a chat; `None` if its transfer has failed.
+    fn handle_converted(&mut self, api: Api, output: Option<Output>) {
+        let Some(output) = output else {
+            self.done = true;
+            return self.push_named(api, vec![messages::error(&transfer_failed())]);
+        };
+        self.done = output.finish.is_some();
+        if !std::mem::replace(&mut self.decoded[0].started, true) {
+            self.push_named(api, api.events(&self.generation, Progress::Opened));
+        }
+
+        self.generation.choices[0].record_output(output);
+        let text = self.new_text(0, self.done);
+        if !text.is_empty() {
+            self.push_named(api, api.events(&self.generation, Progress::Text(&text)));
+        }
+        if self.done {
+            let whole = self.generation.decode(&self.generation.choices[0].tokens);
+            self.push_named(
+                api,
+                api.events(&self.generation, Progress::Ended(&whole.unwrap_or_default())),
+            );
+            self.generation.record();
+        }
+    }
+
+    fn push_named(&mut self, api: Api, events: Vec<Value>) {
+        for mut event in events {
+            if api == Api::Responses {
+                event["sequence_number"] = self.named.into();
+            }
+            self.named += 1;
+            let name = event["type"].as_str().unwrap_or_default();
+            self.ready.push_back(format!("event: {name}\ndata: {event}\n\n").into());
         }
     }
 

@@ -245,7 +245,7 @@ impl Role for EngineRole {
     }
 
     async fn start(config: Self::Config) -> anyhow::Result<Self::Running> {
-        Ok(cairn_engine_sim::start(config).await?)
+        Ok(cairn_engine_sim::start_with(config, cairn_router::chat_completion_of).await?)
     }
 }
 

@@ -453,16 +453,17 @@ fn telemetry(otlp: &str) -> String {
 
 fn engine_config(port: u16, args: &UpArgs, tier: Option<&Tier>, telemetry: &str) -> String {
     let speed = args.sim_speed;
-    let hardware = if args.load {
-        load::ENGINE_SETTINGS
+    // Claude Code asks for up to 128,000 tokens of output. The cache has to hold one whole context.
+    let (context, hardware) = if args.load {
+        (32_768, load::ENGINE_SETTINGS)
     } else {
-        "\n[cache]\n"
+        (196_608, "\n[cache]\ngpu_blocks = 12289\n")
     };
     let directory = tier.map(|tier| format!("directory = {}\n", quoted(&tier.folder("cairn-demo"))));
     let directory = directory.unwrap_or_default();
     // All engines hash blocks equally, as vLLM 0.32 does by default.
     format!(
-        "listen = \"127.0.0.1:{port}\"\nmodel = \"cairn-demo\"\nmax_model_len = 32768\nseed = 1\n\n\
+        "listen = \"127.0.0.1:{port}\"\nmodel = \"cairn-demo\"\nmax_model_len = {context}\nseed = 1\n\n\
          [timing]\nspeed = {speed:?}\n{hardware}{directory}\n[events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n{telemetry}"
     )
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use http::StatusCode;
 
 use crate::error::ApiError;
+use crate::fleet::alias_patterns::is_pattern;
 use crate::fleet::pool::Pool;
 use crate::fleet::target::Target;
 use crate::fleet::{Fleet, ModelRef};
@@ -113,9 +114,12 @@ impl Fleet {
         self.aliases.get(name).map_or(name, String::as_str)
     }
 
-    /// The names that engines serve, and their aliases.
+    /// The names that engines serve, and their aliases except patterns.
     pub(crate) fn names(&self) -> BTreeSet<&str> {
-        let aliases = self.aliases.keys().filter(|alias| self.model(alias).is_some());
+        let aliases = self
+            .aliases
+            .keys()
+            .filter(|alias| !is_pattern(alias) && self.model(alias).is_some());
         self.by_model.keys().chain(aliases).map(String::as_str).collect()
     }
 

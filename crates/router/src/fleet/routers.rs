@@ -8,10 +8,21 @@ use parking_lot::Mutex;
 
 use crate::trial::Router;
 
-/// A router is forgotten after this time without a frame. Routers send notes every two seconds.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
+/// A router has gone after this time without a frame. Routers send notes every two seconds.
+const GONE_AFTER: Duration = Duration::from_secs(5);
 /// More than an index relays the frames of.
 const ROUTERS_MAX: usize = 4_096;
+
+/// A router that sends no frames any more.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct GoneRouter {
+    /// The name by which the index knew it.
+    pub name: String,
+    /// Empty if it never named its address.
+    pub url: String,
+    /// The time since its last frame.
+    pub silent_s: u64,
+}
 
 /// The time of the latest frame and the URL, by router name.
 #[derive(Default)]
@@ -22,7 +33,9 @@ impl Routers {
     pub(crate) fn heard(&self, name: &str, url: Option<&str>, now: Instant) {
         let mut all = self.0.lock();
         if !all.contains_key(name) {
-            all.retain(|_, (heard, _)| now < *heard + FORGOTTEN_AFTER);
+            if all.len() == ROUTERS_MAX {
+                all.retain(|_, (heard, _)| now < *heard + GONE_AFTER);
+            }
             if all.len() < ROUTERS_MAX {
                 all.insert(name.to_owned(), (now, String::new()));
             }
@@ -35,12 +48,24 @@ impl Routers {
 
     pub(crate) fn list(&self, now: Instant) -> Vec<Router> {
         let all = self.0.lock();
-        let present = all.iter().filter(|(_, (heard, _))| now < *heard + FORGOTTEN_AFTER);
+        let present = all.iter().filter(|(_, (heard, _))| now < *heard + GONE_AFTER);
         let describe = |(name, (_, url)): (&String, &(Instant, String))| Router {
             name: name.clone(),
             url: url.clone(),
         };
         present.map(describe).collect()
+    }
+
+    /// The routers that have stopped or died, and whose figures are therefore lost.
+    pub(crate) fn gone(&self, now: Instant) -> Vec<GoneRouter> {
+        let all = self.0.lock();
+        let gone = all.iter().filter(|(_, (heard, _))| now >= *heard + GONE_AFTER);
+        let describe = |(name, (heard, url)): (&String, &(Instant, String))| GoneRouter {
+            name: name.clone(),
+            url: url.clone(),
+            silent_s: now.duration_since(*heard).as_secs(),
+        };
+        gone.map(describe).collect()
     }
 }
 
@@ -71,9 +96,12 @@ mod tests {
     fn router_keeps_its_url_until_it_falls_silent() {
         let (routers, start) = (Routers::default(), Instant::now());
         routers.heard("a", Some("http://a:1"), start);
-        routers.heard("a", None, start + FORGOTTEN_AFTER / 2);
-        assert_eq!(routers.list(start + FORGOTTEN_AFTER)[0].url, "http://a:1");
-        assert_eq!(routers.list(start + 2 * FORGOTTEN_AFTER), []);
+        routers.heard("a", None, start + GONE_AFTER / 2);
+        assert_eq!(routers.list(start + GONE_AFTER)[0].url, "http://a:1");
+        assert_eq!(routers.gone(start + GONE_AFTER), []);
+        routers.heard("b", None, start + 2 * GONE_AFTER);
+        assert_eq!(routers.list(start + 2 * GONE_AFTER).len(), 1);
+        assert_eq!(routers.gone(start + 2 * GONE_AFTER)[0].url, "http://a:1");
     }
 
     #[test]

@@ -63,6 +63,7 @@ impl Fleet {
         // The section under the pool's own name goes first.
         sections.sort_by_key(|(own, section)| !section.pools.contains(&own.name));
         for (own, mut section) in sections {
+            section.adapters.extend(own.adapters.iter().cloned());
             if section.is_adapter {
                 section.ignored.extend(own.keys());
             }
@@ -110,6 +111,7 @@ impl Fleet {
                     .map(str::to_owned),
             ),
             ignored: BTreeSet::new(),
+            adapters: BTreeSet::new(),
         }
     }
 

@@ -37,7 +37,7 @@ pub(crate) fn options(headers: &HeaderMap, origin: Option<&HeaderValue>) -> Resp
 
 /// Lets the web page that sent the request read the response.
 pub(crate) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
-    const EXPOSED: HeaderValue = HeaderValue::from_static("x-request-id, retry-after");
+    const EXPOSED: HeaderValue = HeaderValue::from_static("x-request-id, request-id, retry-after");
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED);
     // Caches must not give the response to pages of other origins.

@@ -25,7 +25,7 @@ use crate::front::long_wait::{self, Begun};
 use crate::front::models;
 use crate::front::origin_form::to_origin_form;
 use crate::front::websocket;
-use crate::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
+use crate::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, repeat_request_id, request_id};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, console, endpoints};
 use crate::pipeline::admit::ConnectionPortion;
@@ -115,11 +115,13 @@ pub(crate) async fn respond(
             .note_turned_down(Duty::MayAllowOrigin, page.to_str().unwrap_or_default());
     }
     let expects_continue = parts.headers.contains_key(header::EXPECT);
+    let target = parts.uri.clone();
     let mut response = if parts.method == Method::OPTIONS {
         cors::options(&parts.headers, origin.as_ref())
     } else {
         dispatch(client, parts, resolved, &mut body, received).await
     };
+    repeat_request_id(target.path(), response.headers_mut());
     let waits = expects_continue || response.status() == StatusCode::REQUEST_TIMEOUT;
     if let Some(origin) = origin {
         cors::allow(response.headers_mut(), origin);
@@ -172,6 +174,7 @@ async fn dispatch(
         gateway: None,
         queue: front.cluster.live.queue(),
         clearance: Default::default(),
+        passes_unknown_names: false,
         party: Default::default(),
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
@@ -285,6 +288,7 @@ async fn forward(
     let mut memory = UploadMemory::take(front.bodies.streams(), &held, body)?;
     let mut upload = Upload::of(&front.bodies, &held, body, delivery);
     if !front.cluster.other_routers.is_empty() {
+        head.passes_unknown_names = front.proxy.passes_unknown_names();
         // Boxed, so that this rare path doesn't enlarge every request's future.
         let passing = Box::pin(
             front

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::alias_patterns::is_pattern;
 use crate::fleet::names::Meaning;
 use crate::fleet::pool::Pool;
 use crate::pipeline::prepare::Preparer;
@@ -73,7 +74,8 @@ pub(super) fn describe(
             .pools
             .iter()
             .flat_map(|pool| pool.adapters.iter().chain([&pool.name]));
-        names.extend(configured.chain(fleet.aliases.keys()).map(String::as_str));
+        let aliases = fleet.aliases.keys().filter(|alias| !is_pattern(alias));
+        names.extend(configured.chain(aliases).map(String::as_str));
     }
     let name = name_in(path);
     let Some(name) = name.as_deref() else {

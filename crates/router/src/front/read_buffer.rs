@@ -1,4 +1,4 @@
-//! Keeps the read buffers of a connection small. A waiting request holds them for minutes.
+//! Keeps the read buffers of a connection small, because a waiting request holds them for minutes, and its short writes cheap.
 
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -12,7 +12,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 /// hyper's own setting would also limit the size of a request's head.
 const READ_BYTES_MAX: u64 = (32 << 10) - 1;
 
-/// A stream whose reads have at most [`READ_BYTES_MAX`].
+/// Writes up to this length are joined into one part. For a stream's chunk, `writev` takes the kernel a tenth longer than `send`.
+const JOINED_BYTES_MAX: usize = 512;
+
+/// A stream whose reads have at most [`READ_BYTES_MAX`], and whose short writes have one part.
 pub(super) struct ShortReads<S>(pub S);
 
 /// Copies the target and the header values, which are parts of a read buffer and would keep all of it.
@@ -52,7 +55,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ShortReads<S> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, parts)
+        let length = parts.iter().map(|part| part.len()).sum();
+        if length > JOINED_BYTES_MAX {
+            return Pin::new(&mut self.0).poll_write_vectored(cx, parts);
+        }
+        let mut joined = [0; JOINED_BYTES_MAX];
+        let length = io::Write::write_vectored(&mut &mut joined[..length], parts)?;
+        Pin::new(&mut self.0).poll_write(cx, &joined[..length])
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -3,6 +3,7 @@
 
 pub(crate) mod computed;
 pub(crate) mod engines;
+mod heirs;
 pub(crate) mod minute;
 mod past;
 pub(crate) mod peers;
@@ -32,11 +33,12 @@ const TIERS: [&str; 5] = ["gpu", "cpu", "peer", "shared", "unknown"];
 /// A counter of seconds.
 type Seconds = Counter<f64, AtomicU64>;
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct AccountLabels {
+/// The names of an account.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct AccountLabels {
     pool: String,
     /// Empty if there are no tenants.
-    tenant: String,
+    pub tenant: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -47,7 +49,11 @@ struct TierLabels {
 
 /// The cache savings of one tenant's requests to one pool.
 pub(crate) struct Account {
-    labels: AccountLabels,
+    /// No other account has had this number.
+    number: u64,
+    /// Whoever keeps a request after its end keeps only these, because a reference to the account counts as a running request.
+    pub labels: Arc<AccountLabels>,
+    unused: super::deleted::Unused,
     requests: Counter,
     prompt_tokens: Counter,
     saved_tokens: Counter,
@@ -195,8 +201,10 @@ impl Account {
 /// because each account has its series of metrics.
 #[derive(Default)]
 struct Accounts {
-    /// Accounts are only added, at the end.
+    /// By their numbers.
     in_order: Vec<Arc<Account>>,
+    /// The number of accounts that were ever made.
+    made: u64,
     by_pool_and_tenant: HashMap<String, HashMap<String, Arc<Account>>>,
 }
 
@@ -206,6 +214,7 @@ impl Accounts {
     }
 
     fn add(&mut self, account: &Arc<Account>) {
+        self.made += 1;
         self.in_order.push(Arc::clone(account));
         let of_pool = self.by_pool_and_tenant.entry(account.pool().to_owned()).or_default();
         of_pool.insert(account.tenant().to_owned(), Arc::clone(account));
@@ -318,12 +327,9 @@ impl Savings {
             assumed_tokens: self.assumed_tokens.get_or_create(&labels).clone(),
             saved_seconds: self.saved_seconds.get_or_create(&labels).clone(),
             prefill_seconds: self.prefill_seconds.get_or_create(&labels).clone(),
-            pooled: Counter::default(),
-            generated: Counter::default(),
             computed: Computed::new(&self.computed),
-            output_tokens: Counter::default(),
             tier_tokens: TIERS.map(|tier| [Counter::default(), of_pool(tier)]),
-            labels,
+            ..Account::without_series(accounts.made, labels.clone())
         });
         RwLockUpgradableReadGuard::upgrade(accounts).add(&new);
         new
@@ -363,7 +369,11 @@ impl Savings {
         if !self.past.lock().is_due(now) {
             return;
         }
-        let accounts = self.accounts().iter().map(|account| account.totals()).collect();
+        let accounts = self
+            .accounts()
+            .iter()
+            .map(|account| (account.number, account.totals()))
+            .collect();
         let engines = self.engines.by_pool();
         self.past.lock().add(Moment {
             at: now,
@@ -378,10 +388,11 @@ impl Savings {
         let past = self.past.lock();
         let from = period.and_then(|period| past.closest(now, period));
         let zero = Totals::default();
-        let before = |at: usize| from.and_then(|from| from.accounts.get(at)).unwrap_or(&zero);
-        let accounts = self.accounts();
-        let accounts = accounts.iter().enumerate();
-        let accounts: Vec<Value> = accounts.map(|(at, account)| account.json(before(at))).collect();
+        let before = |account: &Account| {
+            from.and_then(|from| from.accounts.get(&account.number))
+                .unwrap_or(&zero)
+        };
+        let accounts = Vec::from_iter(self.accounts().iter().map(|account| account.json(before(account))));
         let engines = self.engines.by_pool();
         let mut pools: Vec<_> = engines.iter().collect();
         pools.sort();

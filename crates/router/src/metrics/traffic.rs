@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
+use super::deleted::{DELETED, Existing, Unused};
 use super::distribution::{Bucket, Distribution, Latency};
 use super::targets::Outcome;
 
@@ -37,9 +38,38 @@ pub(crate) struct Group {
     counts: Mutex<Counts>,
     /// The counts at the last two steps, the earlier one first.
     earlier: Mutex<[Counts; 2]>,
+    unused: Unused,
+}
+
+impl Names<'_> {
+    /// Whether the counts are those of deleted tenants or models.
+    pub(super) fn is_deleted(self) -> bool {
+        self.pool == DELETED || self.tenant == DELETED
+    }
 }
 
 impl Group {
+    fn new(names: Names<'_>, is_batch: bool) -> Arc<Self> {
+        Arc::new(Self {
+            pool: names.pool.to_owned(),
+            class: names.class.to_owned(),
+            tenant: names.tenant.to_owned(),
+            is_batch: is_batch.into(),
+            counts: Mutex::default(),
+            earlier: Mutex::default(),
+            unused: Unused::default(),
+        })
+    }
+
+    /// Adds all counts of another group, also the earlier ones.
+    fn inherit(&self, other: &Self) {
+        let (mut earlier, zero) = (self.earlier.lock(), Counts::default());
+        for (own, others) in earlier.iter_mut().zip(other.earlier.lock().iter()) {
+            own.add_increase(others, &zero);
+        }
+        self.counts().add_increase(&other.counts(), &zero);
+    }
+
     pub(crate) fn names(&self) -> Names<'_> {
         Names {
             pool: &self.pool,
@@ -72,6 +102,8 @@ pub(crate) struct Counts {
     pub requests: u64,
     /// Requests that got status 429 or 5xx, or whose response broke off.
     pub failed: u64,
+    /// Requests that got another status of 400 or above, such as for a prompt that is too long.
+    pub invalid: u64,
     pub input_tokens: u64,
     pub output_tokens: u64,
     /// The TTFT SLO of the last request.
@@ -100,6 +132,7 @@ impl Counts {
     fn add_increase(&mut self, now: &Self, before: &Self) {
         self.requests += now.requests - before.requests;
         self.failed += now.failed - before.failed;
+        self.invalid += now.invalid - before.invalid;
         self.too_long += now.too_long - before.too_long;
         self.input_tokens += now.input_tokens - before.input_tokens;
         self.output_tokens += now.output_tokens - before.output_tokens;
@@ -130,6 +163,7 @@ pub(crate) struct Row {
     pub is_batch: bool,
     pub requests: u64,
     pub failed: u64,
+    pub invalid: u64,
     pub input_tokens: u64,
     pub output_tokens: u64,
     pub slo_requests: u64,
@@ -158,6 +192,7 @@ impl Row {
             is_batch: group.is_batch(),
             requests: counts.requests,
             failed: counts.failed,
+            invalid: counts.invalid,
             input_tokens: counts.input_tokens,
             output_tokens: counts.output_tokens,
             slo_requests: counts.outcomes.iter().sum(),
@@ -183,7 +218,7 @@ pub(crate) struct Table {
 
 /// All groups.
 pub(crate) struct Traffic {
-    /// Sorted by name. Groups are only added.
+    /// Sorted by name.
     groups: ArcSwap<Vec<Arc<Group>>>,
     started: Instant,
     /// The times of the last two steps, the earlier one first. The lock also serializes changes of `groups`.
@@ -225,18 +260,52 @@ impl Traffic {
             Ok(at) => return Arc::clone(&groups[at]),
             Err(at) => at,
         };
-        let new = Arc::new(Group {
-            pool: names.pool.to_owned(),
-            class: names.class.to_owned(),
-            tenant: names.tenant.to_owned(),
-            is_batch: is_batch.into(),
-            counts: Mutex::default(),
-            earlier: Mutex::default(),
-        });
+        let new = Group::new(names, is_batch);
         let mut groups = Vec::clone(&groups);
         groups.insert(at, Arc::clone(&new));
         self.groups.store(Arc::new(groups));
         new
+    }
+
+    /// Moves the counts of deleted names to their heirs.
+    pub(super) fn forget_deleted(&self, existing: Existing<'_>, now: Instant) {
+        let _changing = self.steps.lock();
+        let groups = self.groups.load_full();
+        let mut kept = BTreeMap::new();
+        let mut ended = Vec::new();
+        for group in groups.iter() {
+            let has_request = Arc::strong_count(group) > 1;
+            let heir = group
+                .unused
+                .heir([&group.pool, &group.tenant], has_request, existing, now);
+            match heir.filter(|_| group.pool != OTHER) {
+                Some([pool, tenant]) => ended.push((
+                    group,
+                    Names {
+                        pool,
+                        tenant,
+                        ..group.names()
+                    },
+                )),
+                None => drop(kept.insert(group.names(), Arc::clone(group))),
+            }
+        }
+        if ended.is_empty() {
+            return;
+        }
+
+        // A scrape may still read the old list, so no group in it changes.
+        let mut heirs = BTreeMap::new();
+        for (group, names) in ended {
+            let heir = heirs.entry(names).or_insert_with(|| {
+                let heir = Group::new(names, group.is_batch());
+                kept.get(&names).inspect(|earlier| heir.inherit(earlier));
+                heir
+            });
+            heir.inherit(group);
+        }
+        kept.extend(heirs);
+        self.groups.store(Arc::new(kept.into_values().collect()));
     }
 
     pub(crate) fn groups(&self) -> Arc<Vec<Arc<Group>>> {
@@ -306,7 +375,9 @@ pub(super) fn sum_by<'a>(
 ) -> BTreeMap<Names<'a>, Distribution> {
     let mut sums = BTreeMap::<Names<'a>, Distribution>::new();
     for group in groups {
-        let Some(names) = key(group.names()) else { continue };
+        let Some(names) = key(group.names()).filter(|names| !names.is_deleted()) else {
+            continue;
+        };
         let counts = group.counts();
         if counts.latency(latency).count() > 0 {
             sums.entry(names).or_default().add(counts.latency(latency));

@@ -70,6 +70,11 @@ pub(super) fn register(registry: &mut Registry, traffic: &Arc<Traffic>) {
         Kind::Counter(|counts| counts.failed),
     );
     add(
+        "invalid_requests",
+        "Requests that got a status from 400 to 498 other than 429, such as for a prompt that is too long",
+        Kind::Counter(|counts| counts.invalid),
+    );
+    add(
         "input_tokens",
         "Prompt tokens of requests that an engine has completed or begun to answer",
         Kind::Counter(|counts| counts.input_tokens),
@@ -116,13 +121,14 @@ impl fmt::Debug for Series {
 impl EncodeMetric for Series {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let groups = self.traffic.groups();
+        let mut existing = groups.iter().filter(|group| !group.names().is_deleted());
         let encoder = &mut encoder;
         match self.kind {
-            Kind::Counter(value_of) => groups.iter().try_for_each(|group| {
+            Kind::Counter(value_of) => existing.try_for_each(|group| {
                 let value = value_of(&group.counts());
                 counter(encoder, labels("", group.names()), value)
             }),
-            Kind::Outcomes => groups.iter().try_for_each(|group| outcomes(encoder, group)),
+            Kind::Outcomes => existing.try_for_each(|group| outcomes(encoder, group)),
             Kind::ByPool(latency) => {
                 let mut sums = sum_by(&groups, latency, |names| Some(Names { tenant: "", ..names }));
                 // These metrics exist before the first request.
@@ -254,7 +260,7 @@ mod tests {
             }
             (series(&metrics).len() + 500) / 1_000
         };
-        assert_eq!([thousands(3), thousands(50)], [40, 172]);
+        assert_eq!([thousands(3), thousands(50)], [41, 182]);
     }
 
     #[test]

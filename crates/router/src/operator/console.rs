@@ -60,8 +60,19 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
             let in_flight = operator.admission.in_flight();
             operator.history.sample(now_ms(), &operator.metrics, in_flight);
             queue_page::sample(&operator, now_ms());
+            forget_deleted(&operator);
         }
     }
+}
+
+fn forget_deleted(operator: &Operator) {
+    let (fleet, tenants) = (operator.cluster.fleet(), &operator.preparer.tenants);
+    let existing = crate::metrics::deleted::Existing {
+        pool: &|name| fleet.pool(name).is_some() || fleet.meaning(name).is_some(),
+        // A router whose configuration is in doubt has no tenants meanwhile.
+        tenant: &|name| tenants.check_known().is_err() || tenants.named(name).is_some(),
+    };
+    operator.metrics.forget_deleted(existing, Instant::now());
 }
 
 /// Whether [`serve`] knows the path.

@@ -18,13 +18,13 @@ use crate::fleet::store_check::StoreCheck;
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
 use crate::operator::{console, drain, findings, record, retire, trial};
-use crate::pipeline::choose::decisions::DecisionFilter;
+use crate::pipeline::choose::decisions::{AnyId, DecisionFilter};
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead, policy_by_name};
 use crate::proxy::client_body::ClientBody;
 use crate::proxy::response::{self, ResponseBody};
-use crate::tokenize::{Degraded, PoolTokenizer};
+use crate::tokenize::PoolTokenizer;
 
 /// Requests debug headers in the response.
 const DEBUG_HEADER: HeaderName = HeaderName::from_static("x-cairn-debug");
@@ -167,6 +167,7 @@ fn routers(operator: &Operator) -> Value {
     let mut others = operator.cluster.routers.list(Instant::now());
     others.retain(|other| other.name != operator.name);
     json!({
+        "gone": operator.cluster.routers.gone(Instant::now()),
         "router": operator.name,
         "url": operator.url.get(),
         "has_index": !operator.config.index.is_empty(),
@@ -188,7 +189,7 @@ async fn decisions(operator: &Arc<Operator>, query: &str) -> Result<String, ApiE
         match &*key {
             "request_id" => filter.request_id = Some(value.into_owned()),
             "trace_id" => filter.trace_id = Some(value.into_owned()),
-            "id" => filter.any_id = Some(value.into_owned()),
+            "id" => filter.any_id = Some(AnyId::new(&value)),
             "summary" => {
                 summary = value
                     .parse()
@@ -258,6 +259,7 @@ async fn explain_request(
         gateway: None,
         queue: operator.cluster.live.queue(),
         clearance: Default::default(),
+        passes_unknown_names: false,
         party: Default::default(),
     };
     let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
@@ -270,13 +272,17 @@ fn explanation(operator: &Operator, prepared: &Prepared) -> Result<Value, ApiErr
     let ((record, fits), fetch) = operator.chooser.explain(prepared)?;
     let request = &prepared.routing;
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
-    let mut value = explain(&fleet, &Misses::new(view, &fleet, request, &record), &record);
+    let mut value = explain(
+        &fleet,
+        &Misses::new(view, &fleet, request, &record),
+        &record,
+        request.degraded,
+    );
     for (at, candidate) in record.candidates.iter().enumerate() {
         value["candidates"][at]["fits"] = json!(fits.get(&candidate.worker));
     }
     value["peer"] = json!(fetch.map(|fetch| fetch.to_json()));
     value["class"] = json!(prepared.parsed.claim.class);
-    value["degraded"] = json!(request.degraded.map(Degraded::as_str));
     value["applied_index"] = json!(view.applied());
     value["view_age_ms"] = json!(view.age_ms());
     if let Some(ids) = &request.token_ids {

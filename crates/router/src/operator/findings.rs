@@ -8,6 +8,7 @@ mod features;
 mod groups;
 mod limits;
 mod list;
+mod log;
 mod long_prompts;
 mod lost_hits;
 mod names;
@@ -51,9 +52,10 @@ const FINDINGS_MAX: usize = 200;
 /// Maximum number of refused requests that are named.
 const QUARANTINED_MAX: usize = 10;
 
-/// Sends the findings and the adapters to the index, for as long as the router runs.
+/// Logs the findings, and sends them and the adapters to the index, for as long as the router runs.
 pub(crate) async fn publish(operator: Arc<Operator>) {
     let mut other_traffic = other_traffic::OtherTraffic::default();
+    let mut log = log::FindingLog::default();
     loop {
         {
             let mut responses = operator.recent.responses.lock();
@@ -68,15 +70,21 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
         let (fleet, now) = (operator.cluster.fleet(), Instant::now());
         operator.recent.revisions.lock().sample(&fleet, &operator.routing, now);
         drop(fleet);
-        operator.load_sync.send_notes(notes(&operator));
+        let findings = find(&operator);
+        log.observe(&findings, now).iter().for_each(log::Line::write);
+        operator.load_sync.send_notes(notes_with(&operator, findings));
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
 /// What the index and the other routers should know.
 pub(crate) fn notes(operator: &Operator) -> RouterNotes {
+    notes_with(operator, find(operator))
+}
+
+fn notes_with(operator: &Operator, findings: Vec<Finding>) -> RouterNotes {
     RouterNotes {
-        findings: find(operator).into_iter().take(FINDINGS_MAX).collect(),
+        findings: findings.into_iter().take(FINDINGS_MAX).collect(),
         adapters: operator.cluster.memory.adapters(),
         last_tenants: operator.cluster.memory.last_tenants.all(),
         least_used: crate::operator::demand::least_used(operator),

@@ -1,6 +1,8 @@
 //! The meaning of a server-sent event for the progress of a response, in the formats of all APIs.
 
-use memchr::memmem;
+use std::sync::LazyLock;
+
+use memchr::memmem::{self, Finder};
 use serde_json::Value;
 
 use crate::api::StreamFormat;
@@ -17,6 +19,11 @@ pub(super) const LAST_TYPES: [&str; 5] = [
     "response.failed",
     "response.cancelled",
 ];
+
+/// Built once, because every event of a stream may be searched.
+static SEQUENCE_NUMBER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("\"sequence_number\":"));
+static STOP_REASON: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("\"stop_reason\":"));
+static FINISH_REASON: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("\"finish_reason\":"));
 
 /// A parsed server-sent event.
 pub(crate) struct Event<'a> {
@@ -57,7 +64,7 @@ impl<'a> Event<'a> {
 
     /// The event's `sequence_number`.
     pub(super) fn number(&self) -> Option<u64> {
-        let rest = self.last_value(b"\"sequence_number\":")?;
+        let rest = self.values(&SEQUENCE_NUMBER).last()?;
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()
     }
@@ -67,13 +74,13 @@ impl<'a> Event<'a> {
         if self.name? != b"message_delta" {
             return None;
         }
-        let reason = self.last_value(b"\"stop_reason\":");
+        let reason = self.values(&STOP_REASON).last();
         Some(reason.is_some_and(|reason| !reason.starts_with(b"null")))
     }
 
     /// Whether the event says why the response may have no token.
     pub(super) fn explains_no_output(&self) -> bool {
-        let reason = self.last_value(b"\"stop_reason\":");
+        let reason = self.values(&STOP_REASON).last();
         self.has_type(&["response.incomplete"]) || reason.is_some_and(|reason| reason.starts_with(b"\"refusal\""))
     }
 
@@ -88,9 +95,7 @@ impl<'a> Event<'a> {
 
     /// The number of choices that a chunk ends.
     pub(super) fn finish_reasons(&self) -> usize {
-        const KEY: &[u8] = b"\"finish_reason\":";
-        let values = memmem::find_iter(self.data, KEY).map(|at| self.data[at + KEY.len()..].trim_ascii_start());
-        values
+        self.values(&FINISH_REASON)
             .filter(|value| matches!(value, [b'"', first, ..] if *first != b'"'))
             .count()
     }
@@ -106,9 +111,11 @@ impl<'a> Event<'a> {
         }
     }
 
-    /// The data from the last value of a key on.
-    fn last_value(&self, key: &[u8]) -> Option<&'a [u8]> {
-        Some(self.data[memmem::rfind(self.data, key)? + key.len()..].trim_ascii_start())
+    /// The data from each value of a key on.
+    fn values(&self, key: &'static Finder<'static>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let data = self.data;
+        key.find_iter(data)
+            .map(move |at| data[at + key.needle().len()..].trim_ascii_start())
     }
 
     /// `after_output`: the stream has had output, so an event without a name isn't parsed and counts as more.

@@ -1,13 +1,12 @@
 //! Finds errors and aborts in responses with status 200. Engines send that status before knowing whether a request can
 //! be served.
 
-use std::sync::LazyLock;
-
 use bytes::Bytes;
 use cairn_routing::Cause;
 use memchr::memmem;
 use serde_json::{Value, json};
 
+use super::marks::Marks;
 use crate::error::ApiError;
 
 /// Parts of the messages with which engines reject a request that is too long.
@@ -24,10 +23,6 @@ const OTHER_STATUS_OF_TGI: [(&str, u64); 4] = [
 ];
 /// Parts of Envoy's own responses if nothing was sent to the engine.
 const NOT_CONNECTED: [&str; 3] = ["connection failure", "connection timeout", "no healthy upstream"];
-
-/// Only JSON with one of these strings is parsed. Inside a string, the closing quote would follow a backslash.
-static MARKS: LazyLock<[memmem::Finder<'static>; 4]> =
-    LazyLock::new(|| ["\"error\"", "\"abort\"", "\"cancelled\"", "\"failed\""].map(memmem::Finder::new));
 
 /// An error or an abort.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,12 +64,7 @@ impl Fault {
 
     /// The fault in an event or in a whole response.
     pub(crate) fn find(json: &[u8]) -> Option<Self> {
-        let is_null = |rest: &[u8]| rest.starts_with(b":null") || rest.starts_with(b": null");
-        let is_in = |mark: &memmem::Finder<'_>| {
-            mark.find_iter(json)
-                .any(|at| !is_null(&json[at + mark.needle().len()..]))
-        };
-        let value: Value = MARKS.iter().any(is_in).then(|| serde_json::from_slice(json).ok())??;
+        let value: Value = Marks::of(json).fault.then(|| serde_json::from_slice(json).ok())??;
         let Some(error) = error_in(&value) else {
             return early_end(&value);
         };

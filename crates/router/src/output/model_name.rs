@@ -1,9 +1,13 @@
 //! Puts the alias that a client has requested into the response, in place of the engine's name of the model.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use http::{HeaderMap, header};
+use memchr::memmem::Finder;
 
 const KEY: &[u8] = b"model";
+static KEY_SEARCH: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(KEY));
 
 /// Rewrites JSON, or events with JSON, that arrive in any pieces. Nothing is buffered.
 pub(crate) struct ModelName {
@@ -47,9 +51,16 @@ impl ModelName {
     }
 
     /// The bytes for the client, which may be empty.
-    pub(crate) fn push(&mut self, data: &[u8]) -> Bytes {
+    pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
+        // Most events of `/v1/messages` and `/v1/responses` don't name the model.
+        if self.has_events && self.place == Place::Between && data.ends_with(b"\n") && KEY_SEARCH.find(&data).is_none()
+        {
+            self.next(b'\n');
+            return data;
+        }
+
         let mut out = Vec::with_capacity(data.len() + self.quoted.len());
-        for &byte in data {
+        for &byte in &data {
             let before = self.place;
             self.place = self.next(byte);
             match (before, self.place) {
@@ -100,7 +111,8 @@ mod tests {
 
     fn rewritten(text: &str, has_events: bool, piece: usize) -> String {
         let mut name = ModelName::new(ALIAS, has_events);
-        String::from_utf8(text.as_bytes().chunks(piece).flat_map(|data| name.push(data)).collect()).unwrap()
+        let pieces = text.as_bytes().chunks(piece).map(Bytes::copy_from_slice);
+        String::from_utf8(pieces.flat_map(|data| name.push(data)).collect()).unwrap()
     }
 
     fn word(rng: &mut SmallRng) -> &'static str {
@@ -138,6 +150,8 @@ mod tests {
             let tool = json!({"model": name, "block": {"input": {"model": "m"}}});
             format!(": {{\"\n\nevent: start\ndata: {start}\n\ndata: {tool}\n\ndata: [DONE]\n\n")
         };
-        assert_eq!(rewritten(&stream("m"), true, 7), stream(ALIAS));
+        for piece in 1..200 {
+            assert_eq!(rewritten(&stream("m"), true, piece), stream(ALIAS));
+        }
     }
 }

@@ -23,6 +23,7 @@ use super::ending::Ending;
 use super::error_event::error_event;
 use super::event::{Event, Kind};
 use super::fault::Fault;
+use super::marks::Marks;
 use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
 use crate::api::StreamFormat;
@@ -36,7 +37,7 @@ const EVENT_BYTES_MAX: usize = 256 * 1024;
 /// held back up to this length too: clients stop reading at `response.completed`, which repeats much of the request.
 const WHOLE_EVENT_BYTES_MAX: usize = 16 << 20;
 
-/// Built once, because every event is searched.
+/// Built once, because some engines have the usage in every event.
 static USAGE: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(USAGE_KEY));
 
 /// Time within which the first token follows the event that opens the output, unless a parser of the engine holds the
@@ -278,10 +279,15 @@ impl SseReader {
             Kind::Last => self.end.has_last_event = true,
         }
         self.events += u64::from(self.stage > Stage::Waiting);
-        if self.fault.is_none() && (event.name.is_none() || matches!(kind, Kind::Closing | Kind::Last)) {
+        let marks = Marks::of(event.data);
+        if marks.fault && self.fault.is_none() && (event.name.is_none() || matches!(kind, Kind::Closing | Kind::Last)) {
             self.fault = Fault::find(event.data);
         }
-        let (usage, is_usage_event) = self.usage_in(event.data);
+        let (usage, is_usage_event) = if marks.usage {
+            self.usage_in(event.data)
+        } else {
+            (None, false)
+        };
         if self.format.has_named_events() {
             self.end.note_named_event(&event, self.stage);
         } else if self.format == StreamFormat::Chunks && !is_usage_event {

@@ -133,6 +133,7 @@ impl Picker {
             gateway: None,
             queue: Arc::clone(&front.cluster.live.sections().gateway_queue),
             clearance: Default::default(),
+            passes_unknown_names: false,
             party: Default::default(),
         };
         let (mut exchange, span) = front.proxy.tracker.begin(&head, id, debug);
@@ -353,6 +354,7 @@ fn rejection(path: &str, error: &ApiError, id: HeaderValue) -> Response<Response
     let mut response = error_at(path, error);
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, id);
+    crate::headers::repeat_request_id(path, headers);
     let reason = match error.code {
         "queue_full" | SHARE_EXCEEDED => "rejected-saturated",
         "deadline" => "rejected-ttl-expired",

@@ -89,6 +89,7 @@ pub(super) async fn follow(
     };
     let tracked = TrackedResponse::new(tracker, exchange, &request, chosen, response);
     let alias = ModelName::of(request.parsed.alias(), &mut headers, tracked.has_events());
+    crate::headers::repeat_request_id(request.head.uri.path(), &mut headers);
     drop(request);
     let added = headers
         .iter()
@@ -218,7 +219,10 @@ async fn relay(
     mut abort_check: Option<AbortCheck>,
     mut alias: Option<ModelName>,
 ) -> Result<(), Status> {
-    let mut renamed = |data: Bytes| alias.as_mut().map(|alias| alias.push(&data)).unwrap_or(data);
+    let mut renamed = |data: Bytes| match alias.as_mut() {
+        Some(alias) => alias.push(data),
+        None => data,
+    };
     let end = |tracked: &mut Option<TrackedResponse>, how| {
         tracked.as_mut().map(|tracked| tracked.end(how)).unwrap_or_default()
     };

@@ -36,7 +36,6 @@ use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::cache_feedback::announce_prompt;
 use crate::pipeline::track::diagnosis::{Diagnoser, Diagnosis, PoolHit};
-use crate::tokenize::Degraded;
 use decision::{Decided, Decision, Explained, Unsent};
 use decisions::RecentDecisions;
 use explain::Misses;
@@ -437,7 +436,7 @@ impl Chooser {
             waited: waited.map(|waited| (waited.time, waited.reason.as_str())),
             at_ms: crate::runtime::now_ms(),
             endpoint: prepared.parsed.endpoint.label(),
-            degraded: request.degraded.map(Degraded::as_str),
+            degraded: request.degraded,
             applied: view.applied(),
             took_us: u64::try_from(decision.took.as_micros()).unwrap_or(u64::MAX),
             shadow: decision.shadow.map(|shadow| shadow.worker),

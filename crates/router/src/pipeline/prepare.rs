@@ -3,7 +3,7 @@
 pub(crate) mod adapters;
 pub(crate) mod engine_key;
 pub(crate) mod gateway;
-mod hints;
+pub(crate) mod hints;
 mod identity;
 pub(crate) mod own_names;
 pub(crate) mod parse;
@@ -84,6 +84,8 @@ pub(crate) struct RequestHead {
     /// The settings for its priority class and waits, as they were at its arrival.
     pub queue: Arc<QueueConfig>,
     pub clearance: Clearance,
+    /// Whether another router gets the names that Cairn doesn't know. No alias with `*` takes them then.
+    pub passes_unknown_names: bool,
     /// Whose share of the router's limits the request uses. The waiting room sets it.
     pub party: Party,
 }
@@ -154,6 +156,8 @@ pub(crate) struct Parsed {
     pub model: Option<String>,
     /// The name that `model` stood for when the pool was chosen, if `model` is an alias. The alias may have moved since.
     pub alias_for: Option<String>,
+    /// The alias with `*` that has taken `model`. A request that passes through never has one.
+    pub pattern: Option<String>,
     /// `model` in the body.
     pub model_in_body: Option<String>,
     /// `lora_path` in the body.
@@ -338,6 +342,7 @@ impl Preparer {
     /// Brings a request up to date with the current fleet, and returns that fleet.
     pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
         let fleet = self.cluster.fleet();
+        request.parsed.match_pattern(&fleet, &request.head);
         if let Err(error) = request.parsed.check_permission(&fleet, &request.body) {
             // An alias may have changed together with the tenant's `models`.
             let (_, now) = self.tenants.salt(&request.head.headers, None)?;

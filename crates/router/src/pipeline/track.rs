@@ -10,6 +10,7 @@ pub(crate) mod finished;
 pub(crate) mod journal;
 pub(crate) mod recordings;
 pub(crate) mod response;
+pub(crate) mod session;
 pub(crate) mod slow_requests;
 pub(crate) mod targets;
 pub(crate) mod timeliness;
@@ -32,7 +33,7 @@ use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::choose::past_request::PastRequest;
-use crate::pipeline::prepare::RequestHead;
+use crate::pipeline::prepare::{RequestHead, hints};
 use crate::pipeline::track::consumers::Consumers;
 use crate::pipeline::track::description::{Arrival, Description, Wanted};
 use crate::pipeline::track::finished::{Progress, RequestSummary};
@@ -116,7 +117,9 @@ impl Tracker {
             headers: &head.headers,
         };
         let trace = known_trace.unwrap_or_else(|| TraceContext::generate(false));
-        let past = Arc::new(PastRequest::new(request_id.clone(), trace, head.received));
+        let mut past = PastRequest::new(request_id.clone(), trace, head.received);
+        past.session = hints::session(&self.config, &head.headers).map(session::SessionHash::of);
+        let past = Arc::new(past);
         let exchange = Exchange {
             journal: Journal::new(
                 Progress::new(Arc::clone(&past), head.received),

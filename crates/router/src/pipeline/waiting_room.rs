@@ -186,13 +186,15 @@ impl WaitingRoom {
             Offered::Failed(request, error) => {
                 let Some(pool) = &error.pool else { return Err(error) };
                 let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
-                parsed.set_targets(self.chooser.cluster.fleet().targets_of(pool));
+                let fleet = self.chooser.cluster.fleet();
+                parsed.match_pattern(&fleet, &request.head);
+                parsed.set_targets(fleet.targets_of(pool));
                 let tenant = parsed.tenant.as_ref().map_or("", |tenant| &tenant.name);
                 let account = self.metrics.savings.account(pool, tenant);
-                exchange.journal.target(parsed.model.as_deref(), &account, None);
-                exchange
-                    .journal
-                    .key(|| self.preparer.tenants.key_name(&request.head.headers));
+                exchange.journal.target(parsed.name(), &account, None);
+                exchange.journal.sender(parsed.tenant.as_ref(), || {
+                    self.preparer.tenants.key_name(&request.head.headers)
+                });
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
                 let longest = self.longest_wait(&request.head, parsed.streamed);

@@ -113,7 +113,8 @@ impl Proxy {
             Some(Err(error)) if preparer.tenants.are_required() => return Err(error),
             parsed => parsed.and_then(|parsed| Some(parsed.ok()?.0)),
         };
-        if let Some((parsed, body)) = parsed.as_ref().zip(body.as_ref()) {
+        if let Some((parsed, body)) = parsed.as_mut().zip(body.as_ref()) {
+            parsed.match_pattern(&fleet, head);
             parsed.check_permission(&fleet, body)?;
         }
         let pool = parsed.as_ref().and_then(|parsed| recipient::pool_of(parsed, &fleet));
@@ -165,6 +166,11 @@ impl Proxy {
             ));
         }
         self.pass(&passing, upload, exchange).await
+    }
+
+    /// Whether another router gets the requests for models that Cairn doesn't know.
+    pub(crate) fn passes_unknown_names(&self) -> bool {
+        recipient::of_the_rest(&self.preparer, &self.preparer.cluster.fleet()).is_some()
     }
 
     /// `None` if the other router doesn't approve the caller.

@@ -115,7 +115,7 @@ impl Body for Relay {
                     return Poll::Ready(Some(Err(RelayError(None))));
                 }
                 let data = match &mut this.alias {
-                    Some(alias) => alias.push(&data),
+                    Some(alias) => alias.push(data),
                     None => data,
                 };
                 return Poll::Ready(Some(Ok(Frame::data(data))));

@@ -1,5 +1,7 @@
 //! The chat that a pool's engines derive from a body. Engine families convert `/v1/messages` and `/v1/responses` in different ways.
 
+pub(crate) mod for_engines;
+
 use cairn_facts::{ChatKind, ChatSettings};
 use cairn_tokens::{ChatRules, ModelTokens};
 

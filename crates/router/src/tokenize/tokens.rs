@@ -36,6 +36,23 @@ impl Degraded {
             Self::Unsupported => "unsupported",
         }
     }
+
+    /// The cause, and what to do about it.
+    pub(crate) fn advice(self) -> &'static str {
+        match self {
+            Self::Budget => "tokenizing took too long; raise `tokenize_budget_ms`, or give the router more CPU",
+            Self::NoTokenizer => "the pool has no tokenizer; set its directory as `tokenizer` under [[pool]]",
+            Self::Failed => "the chat template rejected the messages, so the engine will probably reject them too",
+            Self::Mismatch | Self::Doubtful => {
+                "the router's ids differ from the engines'; `cairn doctor` has the remedy"
+            }
+            Self::Media => "the prompt begins with media, which only engines can tokenize",
+            Self::Unsupported => {
+                "only engines can render a part of this request, such as a custom tool, encrypted reasoning or \
+                 `previous_response_id`; vLLM gives routers the ids if it runs with --enable-scale-out"
+            }
+        }
+    }
 }
 
 /// The tokens of a request's prompts, as far as known.

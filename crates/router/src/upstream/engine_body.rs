@@ -12,6 +12,9 @@ use super::connection::Connection;
 use super::idle::IdleConnections;
 use super::origin::Origin;
 
+/// Longest frame that is copied. An event with a token has 100 to 400 bytes.
+const COPIED_BYTES_MAX: usize = 1_024;
+
 /// A response body that ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineBodyError {
@@ -128,7 +131,7 @@ impl Body for EngineBody {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(match &mut this.filter {
                 Some(filter) => frame.map_data(filter),
-                None => frame,
+                None => frame.map_data(detached),
             }))),
             Poll::Ready(Some(Err(error))) => {
                 this.transport = None;
@@ -148,6 +151,15 @@ impl Body for EngineBody {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// Copies a small frame out of the connection's read buffer. The next read comes before the frame is written to the client, and
+/// would otherwise allocate a new buffer for each chunk of a stream.
+fn detached(data: Bytes) -> Bytes {
+    if data.len() > COPIED_BYTES_MAX {
+        return data;
+    }
+    Bytes::copy_from_slice(&data)
 }
 
 impl Drop for EngineBody {

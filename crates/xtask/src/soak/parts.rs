@@ -74,6 +74,9 @@ pub const BUSY: &[Check] = &[
     ("real", VLLM, Pytest("tests/real --soak -m soak --part real")),
     ("real-newest", VLLM, Pytest("tests/real --soak -m soak --part real-newest --newest-vllm")),
     ("paced-recipes", PACED, Pytest("tests/paced --soak -m soak --part paced-recipes --newest-vllm")),
+    ("coding-agents", &["install", "install-vllm", "install-newest-vllm", "install-agents", "build"], Pytest(
+        "tests/paced --soak -m soak --part coding-agents --newest-vllm"
+    )),
     ("paced-hits", PACED, Pytest("tests/paced --soak -m soak --part paced-hits --newest-vllm -n 2")),
     ("stores", &["install", "install-vllm", "install-newest-vllm", "install-sglang", "install-mooncake", "build"], Pytest(
         "tests/stores --soak -m soak --part stores --newest-vllm"

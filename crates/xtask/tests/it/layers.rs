@@ -98,6 +98,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "cairn-engine-sim",
         &[
             "cairn-blocks",
+            "cairn-facts",
             "cairn-fleet",
             "cairn-net",
             "cairn-numbers",

@@ -10,7 +10,7 @@ use crate::body::chat::FullChat;
 use crate::body::part::Parts;
 use crate::body::source::{Conversion, Source};
 use crate::body::vllm::converts;
-use crate::body::vllm::responses::{are_answers, messages_of};
+use crate::body::vllm::responses::{are_answers, is_built_in, messages_of};
 
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:\n";
@@ -59,8 +59,12 @@ fn read_tools(source: &Source<'_>, chat: &mut FullChat, release: Release) -> Opt
     let convert = |tool: Value| {
         let converted = json!({"type": "function", "function": {"name": tool["name"], "description": tool["description"],
             "parameters": tool["parameters"], "strict": tool["strict"] == true}});
+        // SGLang shows namespaces only for a few models. The check of the ids finds those.
+        let is_hidden = is_built_in(&tool) || tool["type"] == "namespace";
         Conversion {
-            values: (tool["type"] == "function").then(|| vec![converted]),
+            values: (tool["type"] == "function")
+                .then(|| vec![converted])
+                .or(is_hidden.then(Vec::new)),
             is_marked: sglang_rewrites_schema(&tool["parameters"], release.chat_rules()),
         }
     };
@@ -131,7 +135,7 @@ fn messages_of_item(item: &Value, release: Release) -> Option<Vec<Value>> {
                 None => return Some(Vec::new()),
             }
         }
-        "function_call" if item.get("namespace").is_none_or(Value::is_null) => {
+        "function_call" => {
             let arguments = item["arguments"]
                 .as_str()
                 .and_then(|text| parse_json(text.as_bytes()).ok());

@@ -14,6 +14,15 @@ const TOOL_FIELDS: [(&str, &str); 3] = [
     ("parameters", "parameters"),
 ];
 
+const BUILT_IN_TOOLS: [&str; 6] = [
+    "web_search",
+    "web_search_preview",
+    "file_search",
+    "code_interpreter",
+    "image_generation",
+    "mcp",
+];
+
 /// The chat of a body of `/v1/responses`.
 pub(crate) fn chat_of(source: &Source<'_>) -> Option<FullChat> {
     let step = source.message_step("vllm responses", ());
@@ -41,15 +50,45 @@ pub(crate) fn chat_of(source: &Source<'_>) -> Option<FullChat> {
 
     let tools = source
         .tool_step("vllm responses", ())
-        .convert_all(source.tools()?, |tool| {
-            // Built-in tools are rendered differently by each model.
-            if tool["type"] != "function" {
-                return None;
-            }
-            Some(vec![function(tool, &TOOL_FIELDS)?])
-        })?;
+        .convert_all(source.tools()?, functions_of)?;
+    // The template would get an empty list, which no chat completion can express.
+    if tools.0.is_empty() && source.tools()?.next().is_some() {
+        return None;
+    }
     add_tools(&mut chat, tools, source.body.value("tool_choice") == "none");
     Some(chat)
+}
+
+/// The functions that the model is shown for a tool. `None` where releases differ, as for custom tools.
+fn functions_of(mut tool: Value) -> Option<Vec<Value>> {
+    if is_built_in(&tool) {
+        return Some(Vec::new());
+    }
+    if tool["type"] != "namespace" {
+        return (tool["type"] == "function").then(|| Some(vec![function(tool, &TOOL_FIELDS)?]))?;
+    }
+
+    let Value::Array(members) = tool["tools"].take() else {
+        return None;
+    };
+    let flattened = |mut member: Value| {
+        if member["type"] != "function" {
+            return None;
+        }
+        member["name"] = flat_name(&tool["name"], &member["name"])?;
+        function(member, &TOOL_FIELDS)
+    };
+    members.into_iter().map(flattened).collect()
+}
+
+/// Whether OpenAI's own servers would run the tool. Engines show such a tool only to models with the Harmony format.
+pub(in crate::body) fn is_built_in(tool: &Value) -> bool {
+    BUILT_IN_TOOLS.iter().any(|kind| tool["type"] == *kind)
+}
+
+/// The name under which the model knows a function of a namespace.
+fn flat_name(namespace: &Value, name: &Value) -> Option<Value> {
+    Some(format!("{}__{}", namespace.as_str()?, name.as_str()?).into())
 }
 
 /// The messages of `instructions` and `input`. `convert` gives what an engine makes of an item on its own. `None` also if the
@@ -132,11 +171,15 @@ pub(super) fn message_of(item: &Value) -> Option<Value> {
             };
             json!({"role": role, "content": content})
         }
-        "function_call" if item.get("namespace").is_none_or(Value::is_null) => {
+        "function_call" => {
+            let name = match item["namespace"].as_str() {
+                None | Some("") => item["name"].clone(),
+                Some(_) => flat_name(&item["namespace"], &item["name"])?,
+            };
             let call = json!({
                 "id": item["call_id"],
                 "type": "function",
-                "function": {"name": item["name"], "arguments": item["arguments"]},
+                "function": {"name": name, "arguments": item["arguments"]},
             });
             json!({"role": "assistant", "tool_calls": [call]})
         }
@@ -183,6 +226,30 @@ mod tests {
             json!({"messages": [{"role": "assistant", "tool_calls": [made("1"), made("2")], "content": "a"},
                 {"role": "assistant", "content": "b", "tool_calls": [made("3")]}]}),
         );
+    }
+
+    #[test]
+    fn namespaces_are_flattened_and_built_in_tools_dropped() {
+        let (search, custom) = (
+            json!({"type": "web_search"}),
+            json!({"type": "custom", "name": "patch"}),
+        );
+        let goals = json!({"type": "namespace", "name": "goals", "tools": [{"type": "function", "name": "get"}]});
+        let call =
+            json!({"type": "function_call", "call_id": "c", "namespace": "goals", "name": "get", "arguments": ""});
+        let made = json!({"id": "c", "type": "function", "function": {"name": "goals__get", "arguments": ""}});
+        check(
+            json!({"input": [call], "tools": [goals, search]}),
+            json!({"messages": [{"role": "assistant", "tool_calls": [made]}],
+                "tools": [{"type": "function", "function": {"name": "goals__get"}}]}),
+        );
+        for tools in [
+            json!([search]),
+            json!([goals, custom]),
+            json!([{"type": "namespace", "name": "n", "tools": [7]}]),
+        ] {
+            check(json!({"input": "hi", "tools": tools}), Value::Null);
+        }
     }
 
     #[test]

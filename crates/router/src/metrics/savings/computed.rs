@@ -21,6 +21,16 @@ struct CauseLabels {
     cause: &'static str,
 }
 
+impl CauseLabels {
+    fn new([pool, tenant]: [&str; 2], cause: Cause) -> Self {
+        Self {
+            pool: pool.to_owned(),
+            tenant: tenant.to_owned(),
+            cause: cause.as_str(),
+        }
+    }
+}
+
 /// The metrics of all accounts.
 #[derive(Clone, Default)]
 pub(super) struct ComputedFamilies {
@@ -70,15 +80,11 @@ impl Computed {
     }
 
     /// Adds a request of the account with these names. Its prefill `seconds` are divided in proportion to the tokens.
-    pub(super) fn add(&self, [pool, tenant]: [&str; 2], prompt_tokens: u32, causes: &Causes, seconds: f64) {
+    pub(super) fn add(&self, names: [&str; 2], prompt_tokens: u32, causes: &Causes, seconds: f64) {
         let seconds_per_token = seconds / f64::from(causes.total().max(1));
         for (cause, tokens) in causes.iter() {
             let counters = self.counters[cause as usize].get_or_init(|| {
-                let labels = CauseLabels {
-                    pool: pool.to_owned(),
-                    tenant: tenant.to_owned(),
-                    cause: cause.as_str(),
-                };
+                let labels = CauseLabels::new(names, cause);
                 let tokens = self.families.tokens.get_or_create(&labels).clone();
                 (tokens, self.families.seconds.get_or_create(&labels).clone())
             });
@@ -86,6 +92,24 @@ impl Computed {
             counters.1.inc_by(f64::from(tokens) * seconds_per_token);
         }
         self.recent.lock().add(self.started.elapsed(), prompt_tokens, causes);
+    }
+
+    /// Ends the series of the account with these names.
+    pub(super) fn remove_series(&self, names: [&str; 2]) {
+        for cause in Cause::ALL {
+            let labels = CauseLabels::new(names, cause);
+            self.families.tokens.remove(&labels);
+            self.families.seconds.remove(&labels);
+        }
+    }
+
+    /// Adds counts that have no series.
+    pub(super) fn inherit(&self, other: &ComputedTotals) {
+        for (cause, tokens, seconds) in &other.0 {
+            let counters = self.counters[*cause as usize].get_or_init(Default::default);
+            counters.0.inc_by(*tokens);
+            counters.1.inc_by(*seconds);
+        }
     }
 
     pub(super) fn large_losses(&self) -> Vec<Loss> {

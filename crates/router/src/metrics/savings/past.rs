@@ -47,8 +47,8 @@ impl Totals {
 /// All counters at one time.
 pub(super) struct Moment {
     pub at: Instant,
-    /// In the order in which the accounts were made. Later accounts are missing.
-    pub accounts: Vec<Totals>,
+    /// By the accounts' numbers. Later accounts are missing.
+    pub accounts: HashMap<u64, Totals>,
     /// Queried and cached tokens of engines by pool.
     pub engines: HashMap<String, [u64; 2]>,
     pub peers: SentByPeer,
@@ -72,7 +72,7 @@ impl Past {
     pub(super) fn new(started: Instant) -> Self {
         let first = Moment {
             at: started,
-            accounts: Vec::new(),
+            accounts: HashMap::new(),
             engines: HashMap::new(),
             peers: SentByPeer::new(),
         };
@@ -101,6 +101,22 @@ impl Past {
         }
     }
 
+    /// Replaces the counts of the `heir` and of the accounts that it takes over by their `sum`, at each moment.
+    pub(super) fn merge(&mut self, heir: u64, ended: &[u64], sum: impl Fn(Vec<Totals>) -> Totals) {
+        for moment in &mut self.moments {
+            let parts = Vec::from_iter(
+                ended
+                    .iter()
+                    .chain([&heir])
+                    .filter_map(|number| moment.accounts.remove(number)),
+            );
+            if !parts.is_empty() {
+                self.entries -= parts.len() - 1;
+                moment.accounts.insert(heir, sum(parts));
+            }
+        }
+    }
+
     /// The moment that is closest to `period` before `now`.
     pub(super) fn closest(&self, now: Instant, period: Duration) -> Option<&Moment> {
         let error = |moment: &&Moment| now.duration_since(moment.at).abs_diff(period);
@@ -119,7 +135,7 @@ mod tests {
         let mut add = |step: u32, accounts: usize| {
             past.add(Moment {
                 at: start + STEP * step,
-                accounts: vec![Totals::default(); accounts],
+                accounts: (0..accounts as u64).map(|number| (number, Totals::default())).collect(),
                 engines: HashMap::new(),
                 peers: SentByPeer::new(),
             });

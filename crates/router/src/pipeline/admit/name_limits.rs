@@ -25,9 +25,10 @@ const MEMBERS: [&str; 11] = [
 ];
 
 /// The headers that have a name.
-const HEADERS: [&str; 11] = [
+const HEADERS: [&str; 12] = [
     "x-amzn-sagemaker-adapter-identifier",
     "x-session-id",
+    "session-id",
     "x-claude-code-session-id",
     "x-dynamo-session-id",
     "x-smg-routing-key",

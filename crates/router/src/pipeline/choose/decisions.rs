@@ -13,6 +13,7 @@ use crate::output::response_id::ResponseId;
 use crate::pipeline::choose::notable_requests::NotableRequests;
 use crate::pipeline::choose::past_decision::PastDecision;
 use crate::pipeline::choose::past_request::PastRequest;
+use crate::pipeline::track::session::SessionHash;
 use crate::pipeline::track::targets::UnsentRequests;
 
 /// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet router.
@@ -27,8 +28,30 @@ pub(crate) struct DecisionFilter {
     pub request_id: Option<String>,
     /// Trace id as hexadecimal text.
     pub trace_id: Option<String>,
-    /// Request id, trace id, or the id in the response's body.
-    pub any_id: Option<String>,
+    pub any_id: Option<AnyId>,
+}
+
+/// A request id, a trace id, the id in a response's body, or a session's id or hash.
+pub(crate) struct AnyId {
+    text: String,
+    as_response: ResponseId,
+    as_session: [Option<SessionHash>; 2],
+}
+
+impl AnyId {
+    pub(crate) fn new(text: &str) -> Self {
+        Self {
+            text: text.to_owned(),
+            as_response: ResponseId::of(text.as_bytes()),
+            as_session: [Some(SessionHash::of(text.as_bytes())), SessionHash::parse(text)],
+        }
+    }
+
+    /// Whether the id names the response or the session of a request.
+    fn names(&self, request: &PastRequest) -> bool {
+        request.response_id.get() == Some(&self.as_response)
+            || (request.session.is_some() && self.as_session.contains(&request.session))
+    }
 }
 
 impl DecisionFilter {
@@ -37,19 +60,18 @@ impl DecisionFilter {
     }
 
     fn matches(&self, request: &PastRequest) -> bool {
-        self.matches_ids(&request.request_id, request.trace, request.response_id.get().copied())
+        self.matches_ids(&request.request_id, request.trace, Some(request))
     }
 
-    fn matches_ids(&self, request_id: &HeaderValue, trace: TraceContext, response_id: Option<ResponseId>) -> bool {
+    fn matches_ids(&self, request_id: &HeaderValue, trace: TraceContext, request: Option<&PastRequest>) -> bool {
         let has_request_id = |id: &String| request_id.as_bytes() == id.as_bytes();
         let has_trace_id = |id: &String| trace.trace_id_hex() == *id;
-        let has_response_id = |id: &String| response_id == Some(ResponseId::of(id.as_bytes()));
+        let has_any = |id: &AnyId| {
+            has_request_id(&id.text) || has_trace_id(&id.text) || request.is_some_and(|request| id.names(request))
+        };
         self.request_id.as_ref().is_none_or(has_request_id)
             && self.trace_id.as_ref().is_none_or(has_trace_id)
-            && self
-                .any_id
-                .as_ref()
-                .is_none_or(|id| has_request_id(id) || has_trace_id(id) || has_response_id(id))
+            && self.any_id.as_ref().is_none_or(has_any)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::fleet::Fleet;
 use crate::fleet::view::View;
 use crate::metrics::savings::computed::row;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::tokenize::Degraded;
 
 /// The view's state of the candidates without a cache hit, captured at the decision. Serving the request soon changes
 /// that state.
@@ -94,7 +95,7 @@ fn advice(why: NoHitReason, causes: Option<&Causes>, has_hit: bool) -> String {
 }
 
 /// A decision with worker names, and the reasons of candidates without a cache hit.
-pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -> Value {
+pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord, degraded: Option<Degraded>) -> Value {
     let name = |id: u32| worker_name(fleet, WorkerId(id));
     let mut candidates: Vec<Value> = record
         .candidates
@@ -111,13 +112,19 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
     for (at, facts) in &misses.candidates {
         let reasons = no_hit_reasons(facts).into_iter();
         candidates[*at]["why_zero"] = reasons
-            .map(|why| json!({"why": why, "advice": advice(why, causes, has_hit)}))
+            .map(|why| match (why, degraded) {
+                (NoHitReason::NoTokenizer, Some(cause)) if cause != Degraded::NoTokenizer => {
+                    json!({"why": "no_token_ids", "advice": cause.advice()})
+                }
+                _ => json!({"why": why, "advice": advice(why, causes, has_hit)}),
+            })
             .collect();
     }
     let mut explained = json!({
         "pool": record.pool,
         "tokens": record.prompt_tokens,
         "key_source": record.key_source,
+        "degraded": degraded.map(Degraded::as_str),
         "policy": record.policy.name(),
         "chosen": name(record.chosen.0),
         "decode": record.decode.map(|id| name(id.0)),

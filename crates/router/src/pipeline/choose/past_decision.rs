@@ -10,6 +10,7 @@ use crate::fleet::Fleet;
 use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
 use crate::pipeline::choose::fetch::FetchSummary;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
+use crate::tokenize::Degraded;
 
 /// Candidates of a decision that stay with its request.
 const BRIEF_CANDIDATES: usize = 8;
@@ -24,7 +25,7 @@ pub(crate) struct PastDecision {
     /// The request's endpoint.
     pub endpoint: &'static str,
     /// Why token ids were missing or incomplete.
-    pub degraded: Option<&'static str>,
+    pub degraded: Option<Degraded>,
     /// Log index of the view at the decision.
     pub applied: u64,
     /// Duration of the decision in µs.
@@ -119,7 +120,7 @@ impl PastDecision {
 
     /// The decision with its candidates.
     pub(super) fn explained(&self, fleet: &Fleet) -> Value {
-        let mut value = self.with_circumstances(explain(fleet, &self.misses, &self.record));
+        let mut value = self.with_circumstances(explain(fleet, &self.misses, &self.record, self.degraded));
         value["applied_index"] = json!(self.applied);
         if let Some(shadow) = self.shadow {
             value["shadow"] = json!(worker_name(fleet, shadow));
@@ -134,7 +135,6 @@ impl PastDecision {
         value["at_ms"] = json!(self.at_ms);
         value["endpoint"] = json!(self.endpoint);
         value["peer"] = json!(self.fetch.as_ref().map(FetchSummary::to_json));
-        value["degraded"] = json!(self.degraded);
         value["took_us"] = json!(self.took_us);
         value["wait_ms"] = json!(self.waited.map(|(time, _)| time.as_millis()));
         value["wait_reason"] = json!(self.waited.map(|(_, reason)| reason));

@@ -9,17 +9,19 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::metrics::savings::Account;
+use crate::metrics::savings::AccountLabels;
 use crate::output::response_id::ResponseId;
 use crate::pipeline::choose::past_decision::PastDecision;
+use crate::pipeline::track::session::SessionHash;
 
 /// The attempts of one request, and its end.
 pub(crate) struct PastRequest {
     pub request_id: HeaderValue,
     pub trace: TraceContext,
+    pub session: Option<SessionHash>,
     pub response_id: OnceLock<ResponseId>,
     /// Names the tenant, once the model is known.
-    pub account: OnceLock<Arc<Account>>,
+    pub account: OnceLock<Arc<AccountLabels>>,
     received: Instant,
     attempts: Mutex<Vec<Attempt>>,
     end: OnceLock<End>,
@@ -57,6 +59,7 @@ impl PastRequest {
         Self {
             request_id,
             trace,
+            session: None,
             response_id: OnceLock::new(),
             account: OnceLock::new(),
             received,
@@ -110,7 +113,8 @@ impl PastRequest {
     pub(super) fn identified(&self, mut value: Value) -> Value {
         value["request_id"] = json!(self.request_id.to_str().unwrap_or_default());
         value["trace_id"] = json!(self.trace.trace_id_hex());
-        let tenant = self.account.get().map(|account| account.tenant());
+        value["session_hash"] = json!(self.session.map(|hash| hash.to_string()));
+        let tenant = self.account.get().map(|account| account.tenant.as_str());
         value["tenant"] = json!(tenant.filter(|name| !name.is_empty()));
         value
     }

@@ -9,16 +9,17 @@ use crate::error::ApiError;
 /// SageMaker's header for prefix-aware routing: an id of 1 to 64 printable ASCII characters.
 static AFFINITY_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-prefix-aware-id");
 const AFFINITY_BYTES_MAX: usize = 64;
-/// Headers in which agents name a session.
-const SESSION_HEADERS: [&str; 4] = [
+/// Headers in which agents name a session. The last is that of Codex.
+const SESSION_HEADERS: [&str; 5] = [
     "x-session-id",
     "x-claude-code-session-id",
     "x-dynamo-session-id",
     "x-smg-routing-key",
+    "session-id",
 ];
 
 /// The session id in the configured header, or in a well-known session header.
-pub(super) fn session<'h>(config: &Config, headers: &'h HeaderMap) -> Option<&'h [u8]> {
+pub(crate) fn session<'h>(config: &Config, headers: &'h HeaderMap) -> Option<&'h [u8]> {
     let names = std::iter::once(config.session_header.as_str()).chain(SESSION_HEADERS);
     let mut values = names.filter_map(|name| Some(headers.get(name)?.as_bytes()));
     values.find(|value| !value.is_empty())

@@ -60,6 +60,7 @@ impl Preparer {
             endpoint,
             model,
             alias_for: None,
+            pattern: None,
             model_in_body: fields.model.take(),
             adapter_in_body: fields.adapter.take(),
             stored: stored_responses::named(endpoint, head.uri.path(), body),

@@ -59,7 +59,7 @@ impl Parsed {
                     ..Meaning::from(target)
                 })
             }
-            (None, Err(_)) => self.model.as_deref().and_then(|name| fleet.meaning(name)),
+            (None, Err(_)) => self.name().and_then(|name| fleet.meaning(name)),
         };
         match wants {
             Some(wants) if !fleet.permits(models, &wants) => Err(not_allowed()),

@@ -61,8 +61,9 @@ impl Preparer {
         let (mut parsed, mut fields) = self.parse(head, body)?;
         if let Some(journal) = &mut journal {
             journal.endpoint(parsed.endpoint);
-            journal.key(|| self.tenants.key_name(&head.headers));
+            journal.sender(parsed.tenant.as_ref(), || self.tenants.key_name(&head.headers));
         }
+        parsed.match_pattern(fleet, head);
         parsed.check_permission(fleet, body)?;
         parsed.resolve_alias(fleet);
         let target = parsed.target(fleet)?;
@@ -77,7 +78,7 @@ impl Preparer {
                 .savings
                 .account(&pool.name, parsed.tenant.as_ref().map_or("", |tenant| &tenant.name));
             let engine_type = pool.engine_types.first().map(|kind| kind.as_str());
-            journal.target(parsed.model.as_deref(), &account, engine_type);
+            journal.target(parsed.name(), &account, engine_type);
             account
         });
         let reading = Reading {

@@ -64,7 +64,9 @@ impl Preparer {
         let mut party = self.party_without_urgency(head, fields.service_tier.as_deref());
         let fleet = self.cluster.fleet();
         let pool = match &fields.model {
-            Some(name) => fleet.model(name).map(|target| target.pool),
+            Some(name) => fleet
+                .model(fleet.pattern_for(name, None).unwrap_or(name))
+                .map(|target| target.pool),
             None => None,
         };
         // A trainer's clients don't retry.

@@ -10,7 +10,7 @@ use super::gateway::Gateway;
 use super::routing_request::RoutingRequest;
 use super::spare_engines::leave_spare_engines;
 use super::stored_responses::StoredResponse;
-use super::{Parsed, Prepared};
+use super::{Parsed, Prepared, RequestHead};
 use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
@@ -74,8 +74,20 @@ impl Parsed {
         (self.claim.ttft_slo, self.claim.tpot_slo) = (targets.first_token, targets.output_token);
     }
 
+    /// Call before anything else resolves the name.
+    pub(crate) fn match_pattern(&mut self, fleet: &Fleet, head: &RequestHead) {
+        let name = self.model.as_deref().filter(|_| !head.passes_unknown_names);
+        let pattern = name.and_then(|name| fleet.pattern_for(name, self.allowed_models()));
+        self.pattern = pattern.map(str::to_owned);
+    }
+
+    /// The requested name, or the pattern that has taken it. A name that only a pattern matches is content, and is never written.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.pattern.as_deref().or(self.model.as_deref())
+    }
+
     pub(super) fn resolve_alias(&mut self, fleet: &Fleet) {
-        self.alias_for = self.model.as_ref().and_then(|name| fleet.aliases.get(name).cloned());
+        self.alias_for = self.name().and_then(|name| fleet.aliases.get(name).cloned());
     }
 
     /// The requested name, if that is an alias.
@@ -85,12 +97,12 @@ impl Parsed {
 
     /// The requested name, or the name that the alias stood for.
     pub(crate) fn served_name(&self) -> Option<&str> {
-        self.alias_for.as_deref().or(self.model.as_deref())
+        self.alias_for.as_deref().or(self.name())
     }
 
     /// The pools and the adapter that the request is for.
     pub(crate) fn target<'a>(&self, fleet: &'a Fleet) -> Result<Target<'a>, ApiError> {
-        target(fleet, self.model.as_deref(), self.stored)
+        target(fleet, self.name(), self.stored)
     }
 
     /// The request's adapter, if listed by an engine. Any other `lora_path` is left for the engine to validate.

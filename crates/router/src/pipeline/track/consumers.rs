@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::cache_tier;
 use super::description::{Description, Slow};
-use super::finished::{FinishedRequest, Progress};
+use super::finished::{CLIENT_GONE, FinishedRequest, Progress};
 use super::targets::{RequestClass, is_batch_class};
 use crate::api::Endpoint;
 use crate::live::Live;
@@ -120,6 +120,7 @@ fn count_traffic(request: &FinishedRequest<'_>, group: &Group) {
     let mut counts = group.counts();
     counts.requests += 1;
     counts.failed += u64::from(request.has_failed());
+    counts.invalid += u64::from(!request.has_failed() && (400..CLIENT_GONE).contains(&request.ended.status));
     counts.input_tokens = counts.input_tokens.saturating_add(request.input_tokens());
     counts.output_tokens = counts.output_tokens.saturating_add(request.output_tokens());
     if request.ended.completion.is_some() {

@@ -193,6 +193,10 @@ impl Description {
             label("code", ended.error),
             text("cairn.request_id", progress.past.request_id.to_str().ok()),
             text("cairn.engine_request_id", self.other_id_at_engines(progress)),
+            progress
+                .past
+                .session
+                .map(|hash| KeyValue::new("cairn.session_hash", hash.to_string())),
             text("cairn.tenant", progress.tenant()),
             text("cairn.peer", progress.peer.as_deref()),
             number(
@@ -272,6 +276,7 @@ impl Description {
             request_id = progress.past.request_id.to_str().unwrap_or_default(),
             engine_request_id = self.other_id_at_engines(progress),
             trace_id = self.trace.map(TraceContext::trace_id_hex),
+            session_hash = progress.past.session.map(|hash| hash.to_string()),
             tenant = progress.tenant(),
             key = self.key.as_deref(),
             model = self.model.as_deref(),

@@ -48,6 +48,8 @@ pub(crate) struct Progress {
     pub endpoint: Option<Endpoint>,
     /// The pool and the tenant; `None` until the model is known.
     pub account: Option<Arc<Account>>,
+    /// The tenant, also of a request that is rejected before it has an account.
+    pub sender: Option<Arc<crate::config::TenantConfig>>,
     /// The prompts' length by the router's count.
     pub prompt_tokens: Option<u32>,
     /// The cache hit that the last decision expected.
@@ -132,6 +134,7 @@ impl Progress {
             received,
             endpoint: None,
             account: None,
+            sender: None,
             prompt_tokens: None,
             predicted: Reuse::default(),
             inferred_tokens: 0,
@@ -153,6 +156,7 @@ impl Progress {
     pub(crate) fn tenant(&self) -> Option<&str> {
         let name = self.account.as_deref().map(Account::tenant);
         name.filter(|name| !name.is_empty())
+            .or(self.sender.as_ref().map(|tenant| tenant.name.as_str()))
     }
 }
 

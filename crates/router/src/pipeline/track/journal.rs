@@ -16,6 +16,7 @@ use super::targets::RequestClass;
 use super::timeliness::Timeliness;
 use crate::api::Endpoint;
 use crate::body::ScannedBody;
+use crate::config::TenantConfig;
 use crate::metrics::savings::Account;
 use crate::metrics::traffic::Group;
 use crate::output::response_id::ResponseId;
@@ -95,7 +96,8 @@ impl Journal {
     }
 
     /// The tenant is known. `name` gives the name of its key, and is called only if that is written.
-    pub(crate) fn key(&mut self, name: impl FnOnce() -> Option<String>) {
+    pub(crate) fn sender(&mut self, tenant: Option<&Arc<TenantConfig>>, name: impl FnOnce() -> Option<String>) {
+        self.note(|progress| progress.sender = tenant.cloned());
         if let Some(description) = self.entries.as_mut().and_then(|entries| entries.description.as_mut()) {
             description.key = name();
         }
@@ -105,7 +107,11 @@ impl Journal {
     pub(crate) fn target(&mut self, model: Option<&str>, account: &Arc<Account>, engine_type: Option<&'static str>) {
         let Some(entries) = &mut self.entries else { return };
         entries.progress.account = Some(Arc::clone(account));
-        entries.progress.past.account.get_or_init(|| Arc::clone(account));
+        entries
+            .progress
+            .past
+            .account
+            .get_or_init(|| Arc::clone(&account.labels));
         if let Some(description) = &mut entries.description {
             description.model = model.map(str::to_owned);
             description.engine_type = engine_type;

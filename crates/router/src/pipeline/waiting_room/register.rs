@@ -139,7 +139,7 @@ impl Register {
             register: Arc::clone(self),
             number,
             pool: pool.to_owned(),
-            model: request.model.clone(),
+            model: request.name().map(str::to_owned),
             claim: request.claim,
             since,
             reason: None,
