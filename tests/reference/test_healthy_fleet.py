@@ -232,6 +232,14 @@ def test_report_has_the_requests_of_both_routers(fleet, traffic, source):
                 part.check_sum(account[key], measure)
             part.check_sum(account["saved_tokens"], cached)
 
+    if arguments:
+        end = int(time.time()) - 3
+        dates = [time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at)) for at in (end - WINDOW_SECONDS, end)]
+        accounts = fleet.json("report", *arguments[:2], "--since", dates[0], "--until", dates[1])["accounts"]
+        assert len(accounts) == 3, accounts
+        for account in accounts:
+            Period.of(traffic, end - WINDOW_SECONDS, end).labelled(account).check_sum(account["requests"], one)
+
 
 def test_explain_finds_a_request_of_either_router(fleet, traffic):
     for host in ROUTER_HOSTS:

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::apply::Stored;
 use crate::inspect::IndexAccess;
+use crate::period::{Moment, Period};
 
 /// Arguments of `cairn history`.
 #[derive(Args, Debug)]
@@ -16,6 +17,12 @@ pub struct HistoryArgs {
     /// Print a version of the configuration as TOML, without the content of key files [default: the present one].
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     show: Option<Option<u64>>,
+    /// List only changes from this time on: a time ago such as 24h, or a local time such as '2027-01-08 14:00'.
+    #[arg(long, value_name = "TIME", conflicts_with = "show")]
+    since: Option<Moment>,
+    /// List only changes before this time.
+    #[arg(long, value_name = "TIME", conflicts_with = "show")]
+    until: Option<Moment>,
     #[command(flatten)]
     access: IndexAccess,
     /// Print JSON. With --show, it also has the chat templates.
@@ -66,9 +73,12 @@ fn show(args: &HistoryArgs, number: u64) -> anyhow::Result<()> {
 }
 
 fn list(args: &HistoryArgs) -> anyhow::Result<()> {
+    let period = Period::new(args.since, args.until)?;
     let index = args.access.through_elections();
     let call = index.call(|mut admin| async move { admin.history(HistoryRequest {}).await });
-    let changes = block_on(call)?.changes;
+    let mut changes = block_on(call)?.changes;
+    let oldest = changes.iter().map(|change| change.at_ms).min();
+    changes.retain(|change| period.contains(change.at_ms));
     if args.json {
         let one = |change: &Change| {
             json!({"time": time(change.at_ms), "author": change.author, "action": change.action, "detail": change.detail,
@@ -76,7 +86,13 @@ fn list(args: &HistoryArgs) -> anyhow::Result<()> {
         };
         output::line(json!({"changes": changes.iter().map(one).collect::<Value>()}).to_string());
     } else if changes.is_empty() {
-        output::line("the index lists no change");
+        output::line(match oldest {
+            Some(at_ms) => format!(
+                "the index lists no change in this period; its oldest is from {}",
+                time(at_ms)
+            ),
+            None => "the index lists no change".to_owned(),
+        });
     } else {
         let mut rows = vec![
             ["TIME", "AUTHOR", "COMMAND", "VERSION", "CHANGE"]

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod drain;
 pub mod explain;
+mod majority;
 pub mod members;
 pub mod policy;
 pub mod report;
@@ -79,6 +80,10 @@ impl IndexAccess {
         let mut last = anyhow::anyhow!("no index node is given; use --index HOST:PORT");
         let (addresses, began) = (self.addresses().await?, Instant::now());
         let mut may_recover = false;
+        // What a node says of the cluster tells more than the silence of a later one.
+        let mut unavailable = None;
+        let mut silent = std::collections::BTreeSet::new();
+        let mut hanging = None;
         for (tries, address) in addresses.iter().cycle().enumerate() {
             if tries > 0 && tries % addresses.len() == 0 {
                 if !std::mem::take(&mut may_recover) || began.elapsed() >= self.patience {
@@ -91,6 +96,7 @@ impl IndexAccess {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 // Only a status that tonic made for a failed connection has a source; a status sent by a node has none.
                 Ok(Err(status)) if std::error::Error::source(&status).is_some() => {
+                    silent.insert(address.as_str());
                     last = unreachable(address, &status, has_ca);
                 }
                 Ok(Err(status)) if is_from_http_server(&status) => bail!(
@@ -98,17 +104,36 @@ impl IndexAccess {
                 ),
                 Ok(Err(status)) if status.code() == tonic::Code::Unavailable => {
                     may_recover = true;
-                    last = anyhow::anyhow!(
-                        "index node {address} is temporarily unavailable ({}); retry, or name another node with --index",
-                        status.message()
-                    );
+                    silent.remove(address.as_str());
+                    unavailable = Some((address, status));
                 }
                 Ok(Err(status)) => bail!(
                     "index node {address} rejected the request: {}",
                     with_option_names(status.message())
                 ),
-                Err(_) => last = anyhow::anyhow!("index node {address} did not reply within {REPLY_TIMEOUT:?}"),
+                Err(_) => {
+                    silent.insert(address.as_str());
+                    hanging = Some(address);
+                    last = anyhow::anyhow!("index node {address} did not reply within {REPLY_TIMEOUT:?}");
+                }
             }
+        }
+
+        // A leader without its majority stays the leader, and its writes hang.
+        if let Some(address) = unavailable.as_ref().map(|(address, _)| *address).or(hanging) {
+            let channel = credentials.client_channel(address).map_err(|error| explained(&error))?;
+            if let Some(problem) = majority::lost_at(channel).await {
+                bail!(problem);
+            }
+        }
+        if let Some((address, status)) = unavailable {
+            bail!(
+                "index node {address} is temporarily unavailable ({}); retry, or name another node with --index",
+                status.message()
+            );
+        }
+        if silent.len() > 1 {
+            return Err(last.context(format!("none of the {} index nodes replies", silent.len())));
         }
         Err(last)
     }

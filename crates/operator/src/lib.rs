@@ -17,6 +17,7 @@ mod doctor;
 mod history;
 mod index;
 mod inspect;
+mod period;
 mod record;
 mod survey;
 mod trial;

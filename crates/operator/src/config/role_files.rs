@@ -210,6 +210,7 @@ listen = "{}"
 index = {}
 engine_api_key_file = "/etc/cairn/{ENGINE_KEY}"
 operator_token_file = "/etc/cairn/operator-token"
+access_log = true
 "#,
         quoted(&cluster.name),
         host.address.listen(ROUTER_PORT),

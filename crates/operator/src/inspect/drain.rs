@@ -2,6 +2,7 @@
 
 mod last_engine;
 mod outcome;
+mod remainder;
 mod target;
 mod waiter;
 
@@ -14,6 +15,7 @@ use cairn_proto::v1::{DrainReply, DrainRequest, StatusReply, StatusRequest};
 use clap::{ArgGroup, Args};
 
 use self::outcome::Outcome;
+use self::remainder::{NeedsByRole, Supply};
 use self::target::Target;
 use self::waiter::{POLL, Waiter};
 use super::IndexAccess;
@@ -41,13 +43,17 @@ pub struct DrainArgs {
     /// Hand the engine's conversations over to other engines, and return when it may stop.
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
+    /// Drain nothing, but say what would remain and what is needed: engines by role, and with --host also index nodes and
+    /// routers. Exit code 1: too little would remain.
+    #[arg(long, conflicts_with = "undo")]
+    dry_run: bool,
     /// Wait also for a model's last engine, or for its last prefill or decode engine.
     #[arg(long, requires = "wait", conflicts_with = "undo")]
     force: bool,
     /// Fail if the engine still has requests after this time. Conversations move within the first half.
     #[arg(long, value_name = "TIME", default_value = "10m", requires = "wait", value_parser = cairn_cli::time)]
     timeout: Micros,
-    /// Base URL of any router, for --wait [default: http://127.0.0.1:8080].
+    /// Base URL of any router, for --wait and --dry-run [default: http://127.0.0.1:8080].
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     router: Vec<String>,
     #[command(flatten)]
@@ -68,10 +74,14 @@ async fn drain(args: &DrainArgs) -> anyhow::Result<()> {
     let named = args.engine.as_deref().map(|name| Target::of_engine(name, args.rank));
     let named = named.transpose()?;
     let before = status(&args.access).await?;
-    let target = match named {
-        Some(target) => target,
-        None => Target::of_host(args.host.as_deref().unwrap_or_default(), &before, args.undo)?,
-    };
+    let target = named.map_or_else(
+        || Target::of_host(args.host.as_deref().unwrap_or_default(), &before, args.undo),
+        Ok,
+    );
+    if args.dry_run {
+        return dry_run(args, &before, target).await;
+    }
+    let target = target?;
 
     let mut waiter = args.wait.then(|| Waiter::new(args, &target)).transpose()?;
     if let Some(waiter) = &mut waiter {
@@ -85,6 +95,11 @@ async fn drain(args: &DrainArgs) -> anyhow::Result<()> {
         )?;
     }
 
+    let mut warned = Vec::new();
+    if args.wait {
+        warn_of_shortage(args, &before, &target, &mut warned).await;
+    }
+
     let reply = change(args, &target).await?;
     if !args.undo && !reply.lasts {
         output::note(
@@ -96,11 +111,82 @@ async fn drain(args: &DrainArgs) -> anyhow::Result<()> {
     outcome.print_groups();
     if let Some(waiter) = &waiter {
         waiter.wait().await?;
-        confirm(args, &target).await?;
+        if let Some(now) = confirm(args, &target).await? {
+            warn_of_shortage(args, &now, &target, &mut warned).await;
+        }
         waiter.warn_of_other_router().await;
     }
     outcome.print();
     Ok(())
+}
+
+/// Prints what would remain, and fails if that is too little.
+async fn dry_run(args: &DrainArgs, status: &StatusReply, target: anyhow::Result<Target>) -> anyhow::Result<()> {
+    let (target, no_engine) = match target {
+        Ok(target) => (target, None),
+        // The host may still have an index node or a router.
+        Err(error) => (
+            Target {
+                engines: Vec::new(),
+                rank: None,
+            },
+            Some(error),
+        ),
+    };
+    let is_known = |url: &String| status.absent_drains.iter().any(|drain| drain.engine_url == *url);
+    ensure!(
+        args.host.is_some() || target.workers(status).next().is_some() || target.engines.iter().all(is_known),
+        "the index knows no such engine; `cairn status` lists the engines"
+    );
+    let supplies = supplies(args, status, &target).await;
+    if let Some(error) = no_engine.filter(|_| supplies.is_empty()) {
+        return Err(error);
+    }
+
+    let is_enough = !supplies.iter().any(Supply::is_short);
+    if args.json {
+        output::line(
+            serde_json::json!({"engines": target.engines, "is_enough": is_enough, "supplies": supplies}).to_string(),
+        );
+    } else {
+        for supply in &supplies {
+            output::line(format!(
+                "{}  {}",
+                if supply.is_short() { "TOO FEW" } else { "enough " },
+                supply.describe()
+            ));
+        }
+        if args.host.is_some() && supplies.iter().all(Supply::is_of_engines) {
+            output::line("no working index node or router has an address with this host's name or its engines' host");
+        }
+        if is_enough {
+            output::line("enough would remain; nothing was drained");
+        }
+    }
+    ensure!(
+        is_enough,
+        "too little would remain; start more first. Nothing was drained"
+    );
+    Ok(())
+}
+
+async fn supplies(args: &DrainArgs, status: &StatusReply, target: &Target) -> Vec<Supply> {
+    remainder::supplies(
+        status,
+        target,
+        args.host.as_deref(),
+        &NeedsByRole::read(args, status).await,
+    )
+}
+
+/// Warns of each shortage that isn't among the `warned`.
+async fn warn_of_shortage(args: &DrainArgs, status: &StatusReply, target: &Target, warned: &mut Vec<Supply>) {
+    for supply in supplies(args, status, target).await {
+        if supply.is_short() && !warned.contains(&supply) {
+            output::note(format!("warning: too few {}", supply.describe()));
+            warned.push(supply);
+        }
+    }
 }
 
 async fn status(index: &IndexAccess) -> anyhow::Result<StatusReply> {
@@ -128,7 +214,8 @@ async fn change(args: &DrainArgs, target: &Target) -> anyhow::Result<DrainReply>
 }
 
 /// Checks at the end of a wait that the engines may still stop. Another drain or a failure may have come in between.
-async fn confirm(args: &DrainArgs, target: &Target) -> anyhow::Result<()> {
+/// Returns the status, unless `--force` goes on without one.
+async fn confirm(args: &DrainArgs, target: &Target) -> anyhow::Result<Option<StatusReply>> {
     let started = Instant::now();
     let now = loop {
         let now = status(&args.access).await.and_then(|now| {
@@ -137,7 +224,7 @@ async fn confirm(args: &DrainArgs, target: &Target) -> anyhow::Result<()> {
         });
         match now {
             Ok(now) => break now,
-            Err(_) if args.force => return Ok(()),
+            Err(_) if args.force => return Ok(None),
             Err(error) if started.elapsed() > ELECTION_MAX => {
                 return Err(error.context("the drain stays, but whether other engines serve is unknown; wait again"));
             }
@@ -158,5 +245,5 @@ async fn confirm(args: &DrainArgs, target: &Target) -> anyhow::Result<()> {
             "by now, {loss}. The drain stays, so end it with --undo, start another engine and wait again, or use --force"
         );
     }
-    Ok(())
+    Ok(Some(now))
 }

@@ -2,6 +2,7 @@
 //! hit.
 
 mod past;
+mod session;
 
 use std::path::PathBuf;
 
@@ -18,7 +19,7 @@ use super::access::RouterAccess;
 
 /// Arguments of `cairn explain`.
 #[derive(Args, Debug)]
-#[command(group(ArgGroup::new("which request").required(true).args(["body", "request", "last"])))]
+#[command(group(ArgGroup::new("which request").required(true).args(["body", "request", "session", "last"])))]
 pub struct ExplainArgs {
     #[command(flatten)]
     router: RouterAccess,
@@ -28,6 +29,9 @@ pub struct ExplainArgs {
     /// Explain a past request of any router, by its `x-request-id` or trace id.
     #[arg(long, value_name = "ID")]
     request: Option<String>,
+    /// List the turns of a session that the routers still have, by the session's id or by `session_hash` of the access log.
+    #[arg(long, value_name = "ID")]
+    session: Option<String>,
     /// Explain the last request of all routers.
     #[arg(long)]
     last: bool,
@@ -58,6 +62,15 @@ pub fn run(mut args: ExplainArgs) -> anyhow::Result<()> {
         let key =
             read_secret_to_send(file).with_context(|| format!("--api-key-file: cannot read {}", file.display()))?;
         args.router.access.api_key = Some(key);
+    }
+    if let Some(id) = &args.session {
+        let turns = block_on(session::turns(&args.router, id))?;
+        if args.json {
+            output::line(serde_json::json!({"turns": turns}).to_string());
+        } else {
+            session::print(&turns);
+        }
+        return Ok(());
     }
     let decision = match &args.body {
         Some(file) => {

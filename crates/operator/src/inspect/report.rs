@@ -8,11 +8,11 @@ mod savings;
 mod traffic;
 
 use std::collections::BTreeMap;
-use std::str::FromStr;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use cairn_cli::http::base_url;
 use cairn_cli::{block_on, output};
+use cairn_router::GoneRouter;
 use clap::Args;
 use serde_json::json;
 
@@ -22,6 +22,7 @@ use self::prometheus::Prometheus;
 use self::savings::{Savings, Tiers, print_comparison, print_tiers};
 use self::traffic::Traffic;
 use super::access::{AccessArgs, Routers, tls_access};
+use crate::period::{Moment, Period};
 
 /// Arguments of `cairn report`.
 #[derive(Args, Debug)]
@@ -34,10 +35,14 @@ pub struct ReportArgs {
     /// queried instead of the routers.
     #[arg(long, value_name = "URL")]
     prometheus: Option<String>,
-    /// Period of the report, such as 30m or 7d [default: since the start of each router; with --prometheus 24h]. Routers know
-    /// the savings of the last seven days, to ten minutes exactly, and the latency of the last minutes or since their start.
+    /// Beginning of the report: a time ago such as 30m or 7d, or a local time such as 2027-01-01 or 'yesterday 14:00' [default:
+    /// the start of each router; with --prometheus 24h before the end]. Routers know the savings of the last seven days, to ten
+    /// minutes exactly, and the latency of the last minutes or since their start.
     #[arg(long, value_name = "TIME")]
-    since: Option<Period>,
+    since: Option<Moment>,
+    /// End of the report [default: now]. An end in the past needs --prometheus.
+    #[arg(long, value_name = "TIME")]
+    until: Option<Moment>,
     #[command(flatten)]
     access: AccessArgs,
     /// Print JSON.
@@ -45,31 +50,12 @@ pub struct ReportArgs {
     json: bool,
 }
 
-/// A period in seconds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Period(u64);
-
-/// The period of a report from Prometheus that names none.
-const DAY: Period = Period(86_400);
+/// The length of a report from Prometheus that names no beginning.
+const DAY_S: u64 = 86_400;
 /// Seconds to which routers know the start of a period.
 const ROUTER_STEP_S: u64 = 600;
 /// Routers that have started within this number of seconds count as equally old.
 const START_SPREAD_S: u64 = 60;
-
-impl FromStr for Period {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        const UNITS: [(char, u64); 5] = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400), ('w', 604_800)];
-        let seconds = UNITS.iter().find_map(|(unit, seconds)| {
-            let count: u64 = text.strip_suffix(*unit)?.parse().ok()?;
-            count.checked_mul(*seconds).filter(|seconds| *seconds > 0)
-        });
-        seconds
-            .map(Self)
-            .ok_or_else(|| "write a number and s, m, h, d or w, such as 24h".to_owned())
-    }
-}
 
 /// The figures of all routers together.
 #[derive(Default)]
@@ -88,9 +74,10 @@ struct Report {
 
 /// Runs the command.
 pub fn run(args: ReportArgs) -> anyhow::Result<()> {
+    let period = Period::new(args.since, args.until)?;
     let report = match &args.prometheus {
-        Some(url) => block_on(from_prometheus(&args, url))?,
-        None => block_on(from_routers(&args))?,
+        Some(url) => block_on(from_prometheus(&args, url, period))?,
+        None => block_on(from_routers(&args, period))?,
     };
     let savings = &report.savings;
     let comparison = savings.compare(&report.tiers);
@@ -127,20 +114,22 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn from_prometheus(args: &ReportArgs, url: &str) -> anyhow::Result<Report> {
+async fn from_prometheus(args: &ReportArgs, url: &str, period: Period) -> anyhow::Result<Report> {
     let security = args.access.security()?;
     let url = base_url("--prometheus", url)?;
     let server = Prometheus {
         url: &url,
         // The operators' token is for routers only.
         access: tls_access(&security),
-        seconds: args.since.unwrap_or(DAY).0,
+        seconds: period.seconds().unwrap_or(DAY_S),
+        until: period.until,
     };
     let savings = server.savings().await?;
     let mut traffic = server.traffic().await?;
     traffic.seconds = savings.seconds;
 
-    let source = format!("by the Prometheus server {url}");
+    let end = period.until.map(|end| format!("until {}, ", end.format("%F %T UTC")));
+    let source = format!("{}by the Prometheus server {url}", end.unwrap_or_default());
     let gap = (savings.seconds < server.seconds).then(|| {
         let known = duration(savings.seconds as f64);
         format!("The server has requests only of the last {known}.")
@@ -156,10 +145,36 @@ async fn from_prometheus(args: &ReportArgs, url: &str) -> anyhow::Result<Report>
     })
 }
 
-async fn from_routers(args: &ReportArgs) -> anyhow::Result<Report> {
+fn place_of(router: &GoneRouter) -> &str {
+    if router.url.is_empty() {
+        &router.name
+    } else {
+        &router.url
+    }
+}
+
+/// Says which figures were lost with routers that no longer run.
+fn lost_with(gone: &[&GoneRouter]) -> Option<String> {
+    let latest = gone.iter().min_by_key(|router| router.silent_s)?;
+    let (place, silent) = (place_of(latest), duration(latest.silent_s as f64));
+    let others = match gone.len() as u64 - 1 {
+        0 => String::new(),
+        count => format!(", and of {} that ended earlier", output::counted(count, "router")),
+    };
+    Some(format!(
+        "The figures lack the requests of the router {place}, which has been silent for {silent}{others}. Use --prometheus for all requests."
+    ))
+}
+
+async fn from_routers(args: &ReportArgs, period: Period) -> anyhow::Result<Report> {
+    ensure!(
+        period.until.is_none(),
+        "routers know their work and latency only up to now; add --prometheus URL for a period that has ended"
+    );
+    let since = period.seconds();
     let mut report = Report::default();
     let mut routers = Routers::find(&args.access, &args.router).await?;
-    let query = args.since.map(|since| format!("?since_s={}", since.0));
+    let query = since.map(|since| format!("?since_s={since}"));
     let path = format!("savings{}", query.unwrap_or_default());
     let mut periods = Vec::new();
     for (url, page) in routers.read(&args.access, &path).await? {
@@ -172,15 +187,31 @@ async fn from_routers(args: &ReportArgs) -> anyhow::Result<Report> {
     report.tiers = report.savings.tiers(&BTreeMap::new());
     report.missing_routers = routers.missing.iter().map(|one| one.place().to_owned()).collect();
     let (coverage, seconds) = (routers.coverage(), report.savings.seconds);
-    report.source = match args.since {
+    let gone = Vec::from_iter(
+        routers
+            .gone()
+            .filter(|router| since.is_none_or(|since| router.silent_s < since)),
+    );
+    // A router has another name after each start.
+    let urls = routers.urls();
+    let (restarted, gone): (Vec<_>, Vec<_>) = gone.into_iter().partition(|router| urls.contains(&router.url));
+    report.gaps.extend(lost_with(&gone));
+    if let Some(latest) = restarted.iter().map(|router| router.silent_s).min() {
+        let ago = duration(latest as f64);
+        report.gaps.push(format!("Routers have forgotten their requests when they restarted, last {ago} ago. Use --prometheus for all requests."));
+    }
+    report.source = match since {
         None => format!("since the start, by {coverage}"),
-        Some(since) if seconds + ROUTER_STEP_S >= since.0 => format!("by {coverage}"),
-        Some(_) => format!("by {coverage}; earlier requests are unknown"),
+        Some(since) if seconds + ROUTER_STEP_S >= since => format!("by {coverage}"),
+        Some(_) => format!("by {coverage}; earlier requests are unknown without --prometheus"),
     };
     if !report.missing_routers.is_empty() {
         report.source += &format!(", without the requests of {}", report.missing_routers.join(", "));
     }
-    let tolerance_s = args.since.map_or(START_SPREAD_S, |_| ROUTER_STEP_S);
+    report
+        .missing_routers
+        .extend(gone.iter().map(|router| place_of(router).to_owned()));
+    let tolerance_s = since.map_or(START_SPREAD_S, |_| ROUTER_STEP_S);
     for (url, own) in periods.into_iter().filter(|(_, own)| own + tolerance_s < seconds) {
         let gap = format!("The router {url} knows only the last {}.", duration(own as f64));
         report.gaps.push(gap);
@@ -189,7 +220,7 @@ async fn from_routers(args: &ReportArgs) -> anyhow::Result<Report> {
     let doubts = doubts.map(|doubt| format!("Routers that --router doesn't name are missing, because {doubt}."));
     report.gaps.extend(doubts);
 
-    let is_recent = args.since.is_some_and(|since| since.0 <= ROUTER_STEP_S);
+    let is_recent = since.is_some_and(|since| since <= ROUTER_STEP_S);
     let path = if is_recent { "traffic" } else { "traffic?total=1" };
     for (url, page) in routers.read(&args.access, path).await? {
         let added = report.traffic.add(page);

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use cairn_cli::http::Access;
 use cairn_cli::output::{self, counted};
 use cairn_proto::v1::StatusReply;
+use cairn_router::GoneRouter;
 use cairn_router::trial::Router;
 use futures::future::join_all;
 use serde::Deserialize;
@@ -31,6 +32,8 @@ pub struct Routers {
     pub missing: Vec<Missing>,
     /// Why there may be further routers.
     pub doubts: Vec<String>,
+    /// Routers that the others have known, and no longer hear of.
+    gone: BTreeMap<String, GoneRouter>,
 }
 
 /// A router that a command can't read.
@@ -65,6 +68,8 @@ struct Identity {
     has_index: bool,
     /// The other routers; `None` if this one can't tell.
     routers: Option<Vec<Router>>,
+    #[serde(default)]
+    gone: Vec<GoneRouter>,
 }
 
 impl Routers {
@@ -92,6 +97,8 @@ impl Routers {
             let name = match identity {
                 Ok(identity) if identity.has_index => {
                     has_list |= identity.routers.is_some();
+                    all.gone
+                        .extend(identity.gone.into_iter().map(|router| (router.name.clone(), router)));
                     let others = identity.routers.unwrap_or_else(|| {
                         all.doubts.push(format!("{url} has lost the index"));
                         Vec::new()
@@ -159,6 +166,18 @@ impl Routers {
     fn lack(&mut self, name: String, url: String, cause: String) {
         let router = Router { name, url };
         self.missing.push(Missing { router, cause });
+    }
+
+    /// The routers that have stopped or died, apart from those that are up or missing.
+    pub fn gone(&self) -> impl Iterator<Item = &GoneRouter> {
+        let is_missing = |gone: &GoneRouter| {
+            self.missing
+                .iter()
+                .any(|one| one.router.name == gone.name || one.router.url == gone.url)
+        };
+        self.gone
+            .values()
+            .filter(move |gone| !self.has_up(&gone.name) && !is_missing(gone))
     }
 
     /// The base URLs of the routers that are up.

@@ -7,8 +7,11 @@ use cairn_proto::v1::{LockstepGroup, Role, StatusReply, WorkerStatus};
 use super::target::Target;
 use crate::inspect::status::unreachable_servers;
 
-/// What the fleet loses when the target stops, in words. `None` if other engines serve each of its models.
-pub(super) fn loss(status: &StatusReply, target: &Target) -> Option<String> {
+/// The workers that stop with the target, and the others that serve.
+pub(super) fn lost_and_rest<'a>(
+    status: &'a StatusReply,
+    target: &Target,
+) -> (Vec<&'a WorkerStatus>, Vec<&'a WorkerStatus>) {
     let stopped_groups = Vec::from_iter(
         status
             .groups
@@ -34,7 +37,12 @@ pub(super) fn loss(status: &StatusReply, target: &Target) -> Option<String> {
             .iter()
             .filter(|worker| !stops(worker) && serves(status, worker)),
     );
+    (lost, rest)
+}
 
+/// What the fleet loses when the target stops, in words. `None` if other engines serve each of its models.
+pub(super) fn loss(status: &StatusReply, target: &Target) -> Option<String> {
+    let (lost, rest) = lost_and_rest(status, target);
     let pools = BTreeSet::from_iter(lost.iter().map(|worker| &worker.pool));
     let losses = Vec::from_iter(pools.into_iter().filter_map(|pool| {
         let has = |workers: &[&WorkerStatus], role| {

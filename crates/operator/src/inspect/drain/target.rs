@@ -11,7 +11,7 @@ const LISTED_MAX: usize = 16;
 /// Whole engines, or one data-parallel rank.
 #[derive(Debug, PartialEq)]
 pub(super) struct Target {
-    /// Base URLs; at least one.
+    /// Base URLs. Only a dry run can have none.
     pub engines: Vec<String>,
     /// `None`: all ranks.
     pub rank: Option<u32>,
@@ -47,10 +47,7 @@ impl Target {
             .absent_drains
             .iter()
             .map(|drain| (&drain.engine_url, &drain.host));
-        let is_there = |(url, name): &(&String, &String)| {
-            let is_host = |name: &str| !name.is_empty() && bare(name).eq_ignore_ascii_case(bare(host));
-            is_host(name) || is_host(&host_in(url))
-        };
+        let is_there = |(url, name): &(&String, &String)| is_same_host(name, host) || is_same_host(&host_in(url), host);
         let known = present.chain(absent.clone().filter(|_| undo));
         let engines = BTreeSet::from_iter(known.clone().filter(is_there).map(|(url, _)| url.clone()));
         if !engines.is_empty() {
@@ -87,9 +84,13 @@ impl Target {
     }
 }
 
-/// The host in a URL; empty if it has none.
-fn host_in(url: &str) -> String {
-    let url = url::Url::parse(url).ok();
+pub(super) fn is_same_host(one: &str, other: &str) -> bool {
+    !one.is_empty() && bare(one).eq_ignore_ascii_case(bare(other))
+}
+
+/// The host in a URL or in `HOST:PORT`; empty if it has none.
+pub(super) fn host_in(address: &str) -> String {
+    let url = url::Url::parse(&format!("http://{}", address.rsplit("://").next().unwrap_or_default())).ok();
     url.and_then(|url| url.host_str().map(str::to_owned))
         .unwrap_or_default()
 }

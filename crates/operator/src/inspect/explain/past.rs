@@ -22,11 +22,26 @@ pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Res
         Some(id) => Some(id.to_owned()),
         None => latest_id(&mut routers, access).await?,
     };
-    let query = match &id {
-        Some(id) => format!(
-            "limit={DECISIONS_MAX}&id={}",
-            String::from_iter(byte_serialize(id.as_bytes()))
-        ),
+    let found = requests(&mut routers, access, id.as_deref(), DECISIONS_MAX).await?;
+    let mut found = found.into_iter();
+    let mut newest = found.next().context("no decision is left")?;
+    let brief = |one: Value| {
+        let keys = ["router", "request_id", "at_ms", "chosen", "request"];
+        Value::from_iter(keys.map(|key| (key, one[key].clone())))
+    };
+    newest["earlier"] = found.map(brief).collect();
+    Ok(newest)
+}
+
+/// The requests with this `id`, or else the last one, newest first. Each router gives at most `limit` decisions. Fails if there is none.
+pub(super) async fn requests(
+    routers: &mut Routers,
+    access: &AccessArgs,
+    id: Option<&str>,
+    limit: usize,
+) -> anyhow::Result<Vec<Value>> {
+    let query = match id {
+        Some(id) => format!("limit={limit}&id={}", String::from_iter(byte_serialize(id.as_bytes()))),
         None => "limit=1".to_owned(),
     };
     let pages = routers.read(access, &format!("decisions?{query}")).await?;
@@ -47,14 +62,7 @@ pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Res
         seen.push(key);
         is_new
     });
-    let mut found = found.into_iter();
-    let mut newest = found.next().context("no decision is left")?;
-    let brief = |one: Value| {
-        let keys = ["router", "request_id", "at_ms", "chosen", "request"];
-        Value::from_iter(keys.map(|key| (key, one[key].clone())))
-    };
-    newest["earlier"] = found.map(brief).collect();
-    Ok(newest)
+    Ok(found)
 }
 
 /// In a large pool, a list without an id has only some of the decisions.
@@ -95,6 +103,14 @@ pub(super) fn print(found: &Value) {
                 place(earlier),
                 plain(&earlier["chosen"])
             ),
+            request if earlier["request_id"] != found["request_id"] => {
+                format!(
+                    "earlier request {}{}: {}",
+                    plain(&earlier["request_id"]),
+                    place(earlier),
+                    as_seen(request)
+                )
+            }
             request => format!("earlier request with this id{}: {}", place(earlier), as_seen(request)),
         });
     }

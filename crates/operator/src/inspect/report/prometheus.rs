@@ -35,9 +35,10 @@ const OF_ENGINES: [Field<Engines>; 2] = [
     ("engine_cached_tokens_total", |engines| &mut engines.cached_tokens),
 ];
 
-const OF_TRAFFIC: [Field<Row>; 6] = [
+const OF_TRAFFIC: [Field<Row>; 7] = [
     ("finished_requests_total", |row| &mut row.requests),
     ("failed_requests_total", |row| &mut row.failed),
+    ("invalid_requests_total", |row| &mut row.invalid),
     ("input_tokens_total", |row| &mut row.input_tokens),
     ("output_tokens_total", |row| &mut row.output_tokens),
     ("target_requests_total", |row| &mut row.slo_requests),
@@ -52,6 +53,8 @@ pub(super) struct Prometheus<'a> {
     pub url: &'a str,
     pub access: Access<'a>,
     pub seconds: u64,
+    /// The end of the period; `None` for the server's present time.
+    pub until: Option<chrono::DateTime<chrono::Utc>>,
 }
 
 impl Prometheus<'_> {
@@ -189,7 +192,10 @@ impl Prometheus<'_> {
 
     /// The result of a query, by the values of the `labels`.
     async fn query<const N: usize>(&self, labels: [&str; N], query: &str) -> anyhow::Result<Vec<([String; N], f64)>> {
-        let query = Serializer::new(String::new()).append_pair("query", query).finish();
+        let query = Serializer::new(String::new())
+            .append_pair("query", query)
+            .extend_pairs(self.until.map(|end| ("time", end.timestamp().to_string())))
+            .finish();
         let url = format!("{}/api/v1/query?{query}", self.url);
         let response = request_json(Method::GET, &url, self.access, Bytes::new())
             .await

@@ -17,6 +17,7 @@ pub(super) struct Row {
     pub tenant: Option<String>,
     pub requests: f64,
     pub failed: f64,
+    pub invalid: f64,
     pub input_tokens: f64,
     pub output_tokens: f64,
     pub slo_requests: f64,
@@ -44,6 +45,7 @@ impl Row {
     fn add(&mut self, other: &Self) {
         self.requests += other.requests;
         self.failed += other.failed;
+        self.invalid += other.invalid;
         self.input_tokens += other.input_tokens;
         self.output_tokens += other.output_tokens;
         self.slo_requests += other.slo_requests;
@@ -97,7 +99,7 @@ impl Traffic {
         let rows = |table: &Table, key: &str| {
             let rows = table.iter().map(|((name, class), row)| {
                 let [ttft_p50_ms, ttft_p95_ms, tpot_p50_ms, tpot_p95_ms] = row.latencies();
-                json!({key: name, "class": class, "requests": row.requests, "failed": row.failed,
+                json!({key: name, "class": class, "requests": row.requests, "failed": row.failed, "invalid": row.invalid,
                     "input_tokens": row.input_tokens, "output_tokens": row.output_tokens, "slo_requests": row.slo_requests,
                     "slo_met": row.slo_met, "ttft_p50_ms": ttft_p50_ms, "ttft_p95_ms": ttft_p95_ms, "tpot_p50_ms": tpot_p50_ms,
                     "tpot_p95_ms": tpot_p95_ms})
@@ -122,6 +124,7 @@ fn print_table(table: &Table, first_head: &str) {
         "CLASS",
         "FINISHED",
         "FAILED",
+        "INVALID",
         "INPUT TOKENS",
         "OUTPUT TOKENS",
         "SLO ATTAINMENT",
@@ -132,7 +135,16 @@ fn print_table(table: &Table, first_head: &str) {
     ])];
     for ((name, class), row) in table {
         let mut cells = vec![or_dash(name), or_dash(class)];
-        cells.extend([row.requests, row.failed, row.input_tokens, row.output_tokens].map(count));
+        cells.extend(
+            [
+                row.requests,
+                row.failed,
+                row.invalid,
+                row.input_tokens,
+                row.output_tokens,
+            ]
+            .map(count),
+        );
         cells.push(share(row.slo_met, row.slo_requests));
         cells.extend(row.latency_cells());
         rows.push(cells);
