@@ -61,7 +61,7 @@ enum Command {
     /// Store the tenants, pools and queue of all routers that follow the cluster, and wait until they serve with them. Exit code 1: a
     /// router doesn't, or nothing was stored.
     Apply(Box<operator::ApplyArgs>),
-    /// List the changes that operators have made, or show a version of the cluster's configuration.
+    /// List operators' changes and the fleet's events, or show a version of the cluster's configuration.
     History(operator::HistoryArgs),
     /// Take an engine out of service; with --wait, hand its conversations over first.
     Drain(operator::DrainArgs),

@@ -52,7 +52,7 @@ const TASKS: [(&str, &[(&str, &str)]); 7] = [
         "Change a running fleet",
         &[
             ("apply", "Set the tenants, keys, aliases and SLOs of all routers"),
-            ("history", "List the changes that operators have made"),
+            ("history", "List operators' changes and the fleet's events"),
             ("drain", "Take an engine out of service"),
             ("policy", "Set the routing policy of a pool"),
             ("retire", "Forget a model whose engines are gone"),

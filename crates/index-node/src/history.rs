@@ -15,11 +15,16 @@ const SAME_CHANGE_MS: u64 = 10_000;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(7);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The time in ms since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.as_millis() as u64
+}
+
 /// A change that happens now.
 pub(crate) fn change(author: &str, action: &str, detail: &str) -> Change {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Change {
-        at_ms: now.as_millis() as u64,
+        at_ms: now_ms(),
         author: Change::plain(author),
         action: Change::plain(action),
         detail: Change::plain(detail),

@@ -9,6 +9,7 @@
 mod addresses;
 mod batcher;
 mod bootstrap;
+mod chronicle;
 mod config;
 mod disk_alarm;
 mod feature_levels;

@@ -262,7 +262,14 @@ impl LoadHub {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let table = self.table.lock();
         let mut all: Vec<&Finding> = table.findings.values().flat_map(|(_, notes)| &notes.findings).collect();
-        all.sort_by_key(|finding| finding.subject());
+        // The worst severity stays.
+        all.sort_by_key(|finding| {
+            (
+                finding.subject(),
+                finding.severity != "error",
+                finding.severity != "warning",
+            )
+        });
         all.dedup_by_key(|finding| finding.subject());
         all.into_iter().take(FINDINGS_MAX).cloned().collect()
     }

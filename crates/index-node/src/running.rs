@@ -204,6 +204,7 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
     tokio::spawn(bootstrap::init_cluster(Arc::downgrade(&node)));
     tokio::spawn(feature_levels::run(Arc::downgrade(&node)));
     tokio::spawn(crate::router_census::run(Arc::downgrade(&node)));
+    tokio::spawn(crate::chronicle::run(Arc::downgrade(&node)));
     tokio::spawn(disk_alarm::run(Arc::downgrade(&node)));
     tokio::spawn(crate::starvation::run(Arc::downgrade(&node)));
     tokio::spawn(watch_addresses(Arc::downgrade(&node), fatal_sender.clone()));

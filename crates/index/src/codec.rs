@@ -5,6 +5,7 @@
 //! decoded values.
 
 mod command;
+mod events;
 mod operations;
 mod registry;
 mod snapshot;

@@ -77,6 +77,8 @@ pub enum Command {
         /// The bytes.
         part: Sealed,
     },
+    /// Lists an event. From [`FeatureLevel::KEYS`] on.
+    ListEvent(crate::Event),
 }
 
 /// Result of applying a command.

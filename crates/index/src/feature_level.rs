@@ -12,7 +12,8 @@ impl FeatureLevel {
     pub const STORES: Self = Self(2);
     /// Adds [`crate::Command::Operate`], [`crate::Command::Stage`], and snapshots of version 4.
     pub const OPERATIONS: Self = Self(3);
-    /// Adds revoked and named keys to the documents of the cluster's configuration.
+    /// Adds revoked and named keys to the documents of the cluster's configuration, [`crate::Command::ListEvent`], and snapshots of
+    /// version 5.
     pub const KEYS: Self = Self(4);
     /// The highest level that this build supports. Level 1 added [`crate::Command::SetFeatureLevel`], snapshots of version 2
     /// and log entries above 64 KiB.

@@ -236,6 +236,8 @@ pub struct Registry {
     pub drains: Drains,
     /// The changes that operators have made.
     pub history: History,
+    /// What has happened to the fleet by itself. An event doesn't count as a change of [`Self::version`].
+    pub events: crate::Events,
     /// The tenants, pools and queue for routers that follow the cluster.
     pub configurations: Configurations,
     /// Incremented with every change, so that readers know when to rebuild derived tables.

@@ -105,6 +105,13 @@ impl IndexState {
                 self.registry_digest = OnceLock::new();
                 Reply::Done
             }
+            Command::ListEvent(_) if self.registry.feature_level < FeatureLevel::KEYS => Reply::Unknown,
+            Command::ListEvent(event) => {
+                self.registry.events.push(event.clone());
+                // Routers have nothing to rebuild.
+                self.registry_digest = OnceLock::new();
+                Reply::Done
+            }
         }
     }
 

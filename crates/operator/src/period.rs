@@ -87,6 +87,11 @@ impl Period {
         )
     }
 
+    pub(crate) fn begins_before(self, unix_ms: u64) -> bool {
+        let at = i64::try_from(unix_ms).unwrap_or(i64::MAX);
+        self.since.is_none_or(|since| since.timestamp_millis() < at)
+    }
+
     pub(crate) fn contains(self, unix_ms: u64) -> bool {
         let at = i64::try_from(unix_ms).unwrap_or(i64::MAX);
         self.since.is_none_or(|since| since.timestamp_millis() <= at)

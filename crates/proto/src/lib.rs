@@ -5,6 +5,7 @@
 
 mod author;
 mod convert;
+mod episodes;
 mod finding;
 mod router;
 
@@ -14,6 +15,7 @@ pub use convert::{BatchAnswer, RegisterAnswer, WireError, check_push, check_reus
 #[rustfmt::skip]
 pub mod v1;
 pub use author::{author_of, with_author};
+pub use episodes::{Episodes, Step, StepKind};
 pub use router::{FORGET_ROUTER, router_place};
 
 /// Builds a protobuf message whose type is `non_exhaustive`, as Envoy's are. The other fields have their defaults.

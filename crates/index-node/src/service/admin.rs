@@ -102,8 +102,19 @@ impl v1::admin_server::Admin for Service {
                 .map_err(forwarding_failed);
         }
         self.node.catch_up(None).await?;
+        let events = self.node.consensus.read(|state| state.registry().events.clone());
+        let mut events = Vec::from_iter(events.iter().map(|event| v1::Event {
+            at_ms: event.at_ms,
+            kind: event.kind.as_str().into(),
+            pool: event.pool.clone(),
+            check: event.check.clone(),
+            count: event.count,
+            detail: event.detail.clone(),
+        }));
+        events.sort_by_key(|event| event.at_ms);
         Ok(Response::new(v1::HistoryReply {
             changes: self.changes(),
+            events,
         }))
     }
 

@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 
 use cairn_blocks::{ClusterSeed, Depth};
 
+use super::events::{event, put_event};
 use super::operations::{change, effect, put_change, put_effect, put_sealed, sealed};
 use super::registry::{put_spec, put_sync_state, spec, sync_state};
 use super::wire::{DecodeError, Decoder, Encoder};
@@ -32,6 +33,8 @@ const FEATURE_LEVEL: u8 = 8;
 /// These two are only written from feature level 3 on.
 const OPERATE: u8 = 9;
 const STAGE: u8 = 10;
+/// Only written from feature level 4 on.
+const LIST_EVENT: u8 = 11;
 
 const OP_STORE: u8 = 0;
 const OP_REMOVE: u8 = 1;
@@ -102,6 +105,10 @@ fn put<W: Write>(out: &mut Encoder<'_, W>, command: &Command) -> io::Result<()> 
             out.varint(*offset)?;
             put_sealed(out, part)
         }
+        Command::ListEvent(event) => {
+            out.byte(LIST_EVENT)?;
+            put_event(out, event)
+        }
     }
 }
 
@@ -169,7 +176,7 @@ pub fn check_supported(bytes: &[u8]) -> Result<(), DecodeError> {
     let mut input = Decoder::new(bytes);
     check_version(&mut input)?;
     match input.byte("a command")? {
-        INIT_CLUSTER..=POLICY | OPERATE | STAGE => Ok(()),
+        INIT_CLUSTER..=POLICY | OPERATE..=LIST_EVENT => Ok(()),
         FEATURE_LEVEL => feature_level(&mut input).map(|_| ()),
         tag => Err(unknown_command(tag)),
     }
@@ -272,6 +279,7 @@ fn command<R: Read>(input: &mut Decoder<R>) -> Result<Command, DecodeError> {
             offset: input.varint("the offset of a part")?,
             part: sealed(input)?,
         },
+        LIST_EVENT => Command::ListEvent(event(input)?),
         tag => return Err(unknown_command(tag)),
     })
 }

@@ -6,6 +6,7 @@ use cairn_blocks::{BlockSize, ClusterSeed};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::command::feature_level;
+use super::events::put_events;
 use super::operations::{operations, put_operations};
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::register::{ADAPTERS_MAX, HOLDERS_PER_SOURCE_MAX, MODELS_MAX, NAME_BYTES_MAX, POOLS_MAX, SOURCES_MAX};
@@ -105,10 +106,13 @@ pub(super) fn put_registry<W: Write>(out: &mut Encoder<'_, W>, state: &IndexStat
     if registry.feature_level >= FeatureLevel::OPERATIONS {
         put_operations(out, registry, positions)?;
     }
+    if !registry.events.is_empty() {
+        put_events(out, &registry.events, positions)?;
+    }
     Ok(())
 }
 
-/// Reads a registry with positions; `has_level` says that a feature level follows. Also returns the next free source id
+/// Reads a registry with positions, up to its events; `has_level` says that a feature level follows. Also returns the next free source id
 /// and worker id.
 pub(super) fn registry<R: Read>(input: &mut Decoder<R>, has_level: bool) -> Result<(Registry, u32, u32), DecodeError> {
     let mut registry = Registry::default();

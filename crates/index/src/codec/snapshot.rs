@@ -4,13 +4,14 @@ use std::io::{self, Read, Write};
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::events::events;
 use super::registry::{put_registry, registry};
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::{FeatureLevel, IndexState, LogIndex, Residency};
 
-/// Latest version of the snapshot format. Version 2 adds the feature level, version 3 stores, version 4 operators' changes. The cluster's feature
-/// level determines which version is written, so that all members can read the snapshot.
-pub const SNAPSHOT_VERSION: u32 = 4;
+/// Latest version of the snapshot format. Version 2 adds the feature level, version 3 stores, version 4 operators' changes, and version 5
+/// events. The cluster's feature level determines which version is written, so that all members can read the snapshot.
+pub const SNAPSHOT_VERSION: u32 = 5;
 const FIRST_VERSION: u32 = 1;
 /// The first bytes of every snapshot.
 const MAGIC: &[u8; 8] = b"CAIRNIDX";
@@ -27,6 +28,7 @@ pub fn encode_snapshot<W: Write>(state: &IndexState, to: &mut W) -> io::Result<(
         FeatureLevel::FIRST => FIRST_VERSION,
         level if level < FeatureLevel::STORES => 2,
         FeatureLevel::STORES => 3,
+        _ if state.registry.events.is_empty() => 4,
         _ => SNAPSHOT_VERSION,
     })?;
     out.varint(state.applied.0)?;
@@ -58,7 +60,10 @@ pub fn decode_snapshot<R: Read>(from: R) -> Result<IndexState, DecodeError> {
         });
     }
     let applied = LogIndex(input.varint("the applied index")?);
-    let (registry, next_source, next_worker) = registry(&mut input, version > u64::from(FIRST_VERSION))?;
+    let (mut registry, next_source, next_worker) = registry(&mut input, version > u64::from(FIRST_VERSION))?;
+    if version >= 5 {
+        registry.events = events(&mut input)?;
+    }
     let residency = Residency::read(&mut input, registry.holders.keys().copied())?;
     let state = IndexState::restored(registry, residency, applied, next_source, next_worker);
     let written = input.word("the snapshot's digest")?;

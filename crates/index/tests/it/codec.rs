@@ -6,8 +6,8 @@ use crate::support::*;
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
 use cairn_index::codec::{DecodeError, decode_command, decode_snapshot, encode_command};
 use cairn_index::{
-    Batch, CONFIGURATION_BYTES_MAX, Change, Command, DegradedReason, Effect, HolderId, Incarnation, IndexState,
-    LogIndex, Op, Packed, Seq, SourceId, SyncState, WorkerId,
+    Batch, CONFIGURATION_BYTES_MAX, Change, Command, DegradedReason, Effect, Event, EventKind, HolderId, Incarnation,
+    IndexState, LogIndex, Op, Packed, Seq, SourceId, SyncState, WorkerId,
 };
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
@@ -71,7 +71,18 @@ fn any_operation() -> impl Strategy<Value = Command> {
         drain.prop_map(|(engines, rank, undo)| Effect::Drain { engines, rank, undo }),
         any::<[u64; 3]>().prop_map(configure),
     ];
+    let event = (any::<u64>(), 0..EventKind::ALL.len(), [TEXT; 3], any::<[u32; 2]>());
+    let event = event.prop_map(|(at_ms, kind, [pool, check, detail], [count, engines])| Event {
+        at_ms,
+        kind: EventKind::ALL[kind],
+        pool,
+        check,
+        count,
+        engines,
+        detail,
+    });
     prop_oneof![
+        event.prop_map(Command::ListEvent),
         (change, effect).prop_map(|(change, effect)| Command::Operate { change, effect }),
         any::<(usize, Vec<u8>)>().prop_map(|(offset, bytes)| stage(offset, &bytes)),
     ]

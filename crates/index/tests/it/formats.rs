@@ -48,6 +48,9 @@ fn state(level: FeatureLevel) -> IndexState {
     if level >= FeatureLevel::OPERATIONS {
         support::add_operations(&mut state);
     }
+    if level >= FeatureLevel::KEYS {
+        cairn_testkit::sources::apply(&mut state, &Command::ListEvent(support::event(1_800_000_000_001)));
+    }
     state
 }
 
@@ -58,6 +61,7 @@ fn snapshots_of_all_versions_are_read_and_written_unchanged() {
         (2, FeatureLevel(1)),
         (3, FeatureLevel::STORES),
         (4, FeatureLevel::OPERATIONS),
+        (5, FeatureLevel::KEYS),
     ] {
         let (state, written) = (state(level), support::snapshot(&state(level)));
         golden(format!("tests/golden/snapshot_v{version}.bin"), &written);
@@ -115,6 +119,7 @@ fn commands_of_operators_are_written_unchanged() {
         ("drain", support::operate(2, drain)),
         ("stage", support::stage(196_608, b"settings and keys")),
         ("configure", support::commit(3, 4, b"settings", b"keys")),
+        ("event", Command::ListEvent(support::event(5))),
     ];
     for (name, command) in commands {
         let written = encode_command(&command);

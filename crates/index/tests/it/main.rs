@@ -7,6 +7,7 @@ mod configuration;
 mod descriptions;
 mod directories;
 mod drains;
+mod events;
 mod formats;
 mod hostile;
 mod overlap;

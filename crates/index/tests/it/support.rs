@@ -141,3 +141,15 @@ pub fn add_operations(state: &mut IndexState) {
         assert_eq!(sources::apply(state, &command), Reply::Done);
     }
 }
+
+pub fn event(at_ms: u64) -> cairn_index::Event {
+    cairn_index::Event {
+        at_ms,
+        kind: cairn_index::EventKind::ALL[at_ms as usize % cairn_index::EventKind::ALL.len()],
+        pool: "llama".into(),
+        check: "slow".into(),
+        count: 2,
+        engines: 300,
+        detail: "détail".into(),
+    }
+}

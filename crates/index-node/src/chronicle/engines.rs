@@ -1,0 +1,236 @@
+//! Compares each pool's engines with those that its last events have described.
+
+use std::collections::BTreeMap;
+
+use cairn_index::{Change, Event, EventKind, LeaseState, Registry};
+
+/// A pool's changes are listed at most once in this time, and once more for a loss. An engine that returns meanwhile makes no event.
+const INTERVAL_MS: u64 = 60_000;
+/// By how much a change may be seen late.
+const SLACK_MS: u64 = 3_000;
+
+/// What the registry says of an engine. It is enough if one rank does.
+#[derive(Clone, Copy, Default)]
+struct State {
+    is_silent: bool,
+    is_draining: bool,
+}
+
+/// The engines of each pool by URL.
+type Present = BTreeMap<String, BTreeMap<String, State>>;
+
+pub(super) struct Engines {
+    lease_ms: u64,
+    grace_ms: u64,
+    /// The version of the registry that was compared last.
+    version: Option<u64>,
+    pools: BTreeMap<String, Pool>,
+}
+
+#[derive(Default)]
+struct Pool {
+    engines: BTreeMap<String, Engine>,
+    /// What no event has told yet, by the engine's URL.
+    untold: BTreeMap<String, Untold>,
+    /// The times from which the next changes and the next loss may be listed.
+    next_ms: u64,
+    next_loss_ms: u64,
+}
+
+#[derive(Default)]
+struct Engine {
+    /// When its lease lapsed, and how many engines of the pool had a lease until then.
+    lapse: Option<(u64, usize)>,
+    is_draining: bool,
+    /// When it was last seen with a drain.
+    drained_ms: Option<u64>,
+}
+
+struct Untold {
+    kind: EventKind,
+    at_ms: u64,
+    /// The pool's engines before a loss.
+    before: usize,
+}
+
+impl Engines {
+    pub(super) fn new(lease_ms: u64, grace_ms: u64) -> Self {
+        Self {
+            lease_ms,
+            grace_ms,
+            version: None,
+            pools: BTreeMap::new(),
+        }
+    }
+
+    /// The events that are due. The engines of the first registry were there before.
+    pub(super) fn observe(&mut self, registry: &Registry, now_ms: u64) -> Vec<Event> {
+        // A node that has just started may not have its state yet.
+        if registry.seed.is_some() && self.version != Some(registry.version) {
+            self.compare(present(registry), now_ms);
+            if self.version.replace(registry.version).is_none() {
+                self.pools.values_mut().for_each(|pool| pool.untold.clear());
+            }
+        }
+        self.due(now_ms)
+    }
+
+    fn compare(&mut self, mut all: Present, now_ms: u64) {
+        for name in all.keys() {
+            self.pools.entry(name.clone()).or_default();
+        }
+        for (name, Pool { engines, untold, .. }) in &mut self.pools {
+            let present = all.remove(name).unwrap_or_default();
+            let with_lease = engines.values().filter(|engine| engine.lapse.is_none()).count();
+            let mut tell = |url: &String, kind, before| {
+                // This change undoes an untold one.
+                if untold.remove(url).is_none() {
+                    let at_ms = now_ms;
+                    untold.insert(url.clone(), Untold { kind, at_ms, before });
+                }
+            };
+            for engine in engines.values_mut().filter(|engine| engine.is_draining) {
+                engine.drained_ms = Some(now_ms);
+            }
+
+            for (url, engine) in engines.extract_if(.., |url, _| !present.contains_key(url)) {
+                let loss = engine.lapse.filter(|(lapsed_ms, _)| {
+                    // An agent that returns removes its former engines before the grace ends.
+                    let has_expired = now_ms + SLACK_MS >= lapsed_ms + self.grace_ms;
+                    // Operators undo the drain of an engine once it has stopped for good.
+                    let silent_ms = lapsed_ms.saturating_sub(self.lease_ms + SLACK_MS);
+                    has_expired && engine.drained_ms.is_none_or(|at_ms| at_ms < silent_ms)
+                });
+                match loss {
+                    Some((_, before)) => tell(&url, EventKind::EnginesLost, before),
+                    None => tell(&url, EventKind::EnginesLeft, 0),
+                }
+            }
+            for (url, state) in present {
+                let engine = engines.entry(url).or_insert_with_key(|url| {
+                    tell(url, EventKind::EnginesJoined, 0);
+                    Engine::default()
+                });
+                engine.is_draining = state.is_draining;
+                engine.lapse = state.is_silent.then(|| engine.lapse.unwrap_or((now_ms, with_lease)));
+            }
+        }
+    }
+
+    fn due(&mut self, now_ms: u64) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (name, pool) in &mut self.pools {
+            let has_loss = pool.untold.values().any(|own| own.kind == EventKind::EnginesLost);
+            if has_loss && now_ms >= pool.next_loss_ms {
+                pool.next_loss_ms = now_ms + INTERVAL_MS;
+            } else if pool.untold.is_empty() || now_ms < pool.next_ms {
+                continue;
+            }
+            pool.next_ms = now_ms + INTERVAL_MS;
+
+            let (untold, present) = (std::mem::take(&mut pool.untold), pool.engines.len());
+            for kind in [EventKind::EnginesLost, EventKind::EnginesLeft, EventKind::EnginesJoined] {
+                let of_kind = || untold.iter().filter(|(_, own)| own.kind == kind);
+                let urls = Vec::from_iter(of_kind().map(|(url, _)| url.as_str()));
+                let before = of_kind().map(|(_, own)| own.before).max().unwrap_or(0);
+                events.extend(of_kind().map(|(_, own)| own.at_ms).min().map(|at_ms| Event {
+                    at_ms,
+                    kind,
+                    pool: Change::plain(name),
+                    check: String::new(),
+                    count: urls.len() as u32,
+                    engines: match kind {
+                        EventKind::EnginesLost if before <= present => 0,
+                        EventKind::EnginesLost => before as u32,
+                        _ => present as u32,
+                    },
+                    detail: Change::plain(&super::named(&urls)),
+                }));
+            }
+        }
+        self.pools
+            .retain(|_, pool| !pool.engines.is_empty() || now_ms < pool.next_ms);
+        events
+    }
+}
+
+fn present(registry: &Registry) -> Present {
+    let mut all = Present::new();
+    for (_, worker) in registry.engines() {
+        let of_pool = all.entry(worker.pool.clone()).or_default();
+        let state = of_pool.entry(worker.spec.engine_url.clone()).or_default();
+        let source = registry.sources.get(&worker.source);
+        state.is_silent |= source.is_some_and(|source| source.lease != LeaseState::Live);
+        state.is_draining |= worker.draining;
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use EventKind::{EnginesJoined, EnginesLeft, EnginesLost};
+
+    use super::*;
+
+    /// Each character is an engine: `u` is up, `s` is silent, `d` drains, and `-` is absent. Returns each event's second, kind, count
+    /// and engines.
+    fn step(engines: &mut Engines, second: u64, states: &str) -> Vec<(u64, EventKind, u32, u32)> {
+        let present = states.char_indices().filter(|(_, state)| *state != '-');
+        let present = present.map(|(number, state)| {
+            let (is_silent, is_draining) = (state == 's', state == 'd');
+            (format!("http://e{number}"), State { is_silent, is_draining })
+        });
+        engines.compare([("m".to_owned(), present.collect())].into(), second * 1_000);
+        let brief = |event: Event| (event.at_ms / 1_000, event.kind, event.count, event.engines);
+        engines.due(second * 1_000).into_iter().map(brief).collect()
+    }
+
+    #[test]
+    fn changes_wait_for_their_turn_but_a_loss_does_not() {
+        let engines = &mut Engines::new(1_000, 4_000);
+        assert_eq!(step(engines, 1, "uu"), [(1, EnginesJoined, 2, 2)]);
+        assert_eq!(step(engines, 5, "s-uu"), []);
+        let expected = [(9, EnginesLost, 1, 2), (5, EnginesLeft, 1, 1), (5, EnginesJoined, 1, 1)];
+        assert_eq!(step(engines, 9, "--u-"), expected);
+        assert_eq!(step(engines, 20, ""), []);
+        assert_eq!(step(engines, 69, ""), [(20, EnginesLeft, 1, 0)]);
+        assert!(step(engines, 129, "").is_empty() && engines.pools.is_empty());
+    }
+
+    #[test]
+    fn only_an_expired_lease_without_a_drain_is_a_loss() {
+        for (what, steps, expected) in [
+            ("killed", [(100, "uu"), (200, "us"), (260, "u-")], (EnginesLost, 2)),
+            (
+                "drain undone after the stop",
+                [(192, "uu"), (200, "us"), (260, "u-")],
+                (EnginesLeft, 1),
+            ),
+            (
+                "agent returned",
+                [(100, "uu"), (200, "us"), (230, "u-")],
+                (EnginesLeft, 1),
+            ),
+            (
+                "replaced before",
+                [(100, "uu"), (200, "usu"), (260, "u-u")],
+                (EnginesLost, 0),
+            ),
+        ] {
+            let engines = &mut Engines::new(10_000, 60_000);
+            step(engines, 1, "ud");
+            let events = steps.map(|(second, states)| step(engines, second, states));
+            assert_eq!(events[2], [(steps[2].0, expected.0, 1, expected.1)], "{what}");
+        }
+    }
+
+    #[test]
+    fn thousand_flapping_engines_make_a_few_events_a_minute() {
+        let engines = &mut Engines::new(0, 0);
+        let events = (0..600).map(|second| {
+            let state = |number: u64| b"--uuuus"[((number + second) % 7) as usize] as char;
+            step(engines, second, &String::from_iter((0..1_000).map(state))).len()
+        });
+        assert!((10..=60).contains(&events.sum::<usize>()));
+    }
+}
