@@ -99,5 +99,5 @@ def queue() -> dict[str, Any]:
         working_set = {"pool": "qwen", "tokens": 5_000 * step, "limit": 220_000 if step > 40 else None}
         return {"at_ms": now - 5_000 * (120 - step), "waiting": waiting(step), "working_sets": [working_set]}
 
-    pools = [{"pool": "qwen", "engines": 4, "engines_missing": 7}]
+    pools = [{"pool": "qwen", "remedy": "add engines: the pool has 4, and its demand needs 7 more"}]
     return {"at_ms": now, "step_ms": 5_000, "pools": pools, "waiting": waiting(120), "samples": [sample(step) for step in range(1, 121)]}

@@ -322,7 +322,7 @@ def test_queue(browser: Browser, up: Role) -> None:
     page.route(re.compile(r"/cairn/queue\?"), lambda route: route.fulfill(body=json.dumps(queue()), content_type="application/json"))
     page.reload()
     expect(row(page, "Working set full")).to_contain_text("80")
-    expect(page.get_by_text("has 4 engines and needs 7 more")).to_be_visible()
+    expect(page.get_by_text("has 4, and its demand needs 7 more")).to_be_visible()
     expect(page.get_by_role("img", name=re.compile("Working set over time.*limit 220K"))).to_be_visible()
     page.get_by_role("group", name="Lines").get_by_role("button", name="Tenant").click()
     expect(page.get_by_role("img", name=re.compile("Waiting requests over time.*<b>support<.b> 1, agents 80"))).to_be_visible()

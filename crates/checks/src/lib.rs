@@ -6,9 +6,11 @@
 
 mod entry;
 mod severity;
+mod shared;
 mod table;
 pub mod thresholds;
 
 pub use entry::{Entry, Group, Reporter};
 pub use severity::Severity;
+pub use shared::Fault;
 pub use table::{Check, GROUPS};

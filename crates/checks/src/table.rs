@@ -300,7 +300,7 @@ checks! {
                 "At least {} responses, and {} % of all, failed in the last {}.",
                 limit::FAILED_RESPONSES_MIN, limit::FAILED_RESPONSES_PERCENT_MIN, time(limit::RESPONSES_JUDGED_FOR)
             ),
-            remedy: "Look for the cause in the other findings, and in `cairn_router_refused_total`.",
+            remedy: "Open a failed request in the console, or with `cairn explain --request`. `cairn_router_refused_total` counts the router's own rejections by cause.",
         }
         NoEngine = "no_engine" [Error, Note] {
             meaning: "A known model has no engine that can serve. This is a note if the model may be retired or scaled to zero. \
@@ -316,6 +316,15 @@ checks! {
                 or are batch work.",
             threshold: format!("A request has waited for {}.", time(limit::NOTABLE_WAIT)),
             remedy: "Unless this is a burst, add engines. The finding says how many are missing.",
+        }
+        SlosMissed = "slos_missed" [Warning] {
+            meaning: "A pool's [SLO attainment](targets.md) at this router is below `target_share`. The metric counts this finding as a note, \
+                because missed SLOs have their own alert.",
+            threshold: format!(
+                "At least {} requests missed their SLOs in the last {}.",
+                limit::MISSED_SLOS_MIN, time(limit::RESPONSES_JUDGED_FOR)
+            ),
+            remedy: "The finding says whether engines are missing, or an SLO is out of reach. Otherwise [find a missed SLO](tracing.md#find-a-missed-slo).",
         }
         Deadline = "deadline" [Warning] {
             meaning: "Requests get status 429, because their first tokens would miss a [deadline](queue.md#deadlines-and-limits).",
@@ -380,6 +389,11 @@ checks! {
             meaning: "An engine [fails its health checks](failures.md#sick-engines). This is only a warning if the engine still serves \
                 requests, or if it is a new engine of a training job.",
             remedy: READ_LOG,
+        }
+        EnginesLost = "engines_lost" [Warning] {
+            meaning: "The index has removed engines whose agent had fallen silent, and nobody had drained them.",
+            threshold: format!("It is reported for {}, or until the pool has its former size.", time(limit::LOST_ENGINES_REPORTED_FOR)),
+            remedy: "Start the agent and its engines. To remove a host on purpose, [drain it](maintenance.md#restart-or-remove-an-engine) first.",
         }
         Frozen = "frozen" [Error] {
             meaning: "An engine answers nothing at all, so the router has given up its requests.",

@@ -34,6 +34,10 @@ pub const FEATURE_FAILURES_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// A shorter wait in the queue is nothing to report.
 pub const NOTABLE_WAIT: Duration = Duration::from_secs(5);
+/// Fewer missed SLOs in a minute are chance.
+pub const MISSED_SLOS_MIN: u64 = 10;
+/// Time for which lost engines are reported, unless the pool regains its size.
+pub const LOST_ENGINES_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 /// Fewer prompts whose prefill exceeds the TTFT SLO are chance.
 pub const LONG_PROMPTS_MIN: u64 = 3;
 /// The least share of such prompts that counts, in percent. The alert on missed SLOs has the same.

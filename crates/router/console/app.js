@@ -1,7 +1,7 @@
 // The console: reads the router's routes every few seconds, and shows one of the views.
 import { Component, Fragment, html, render } from "./html.js";
 import { Denied, HOUR_MS, dropToken, get, getSamples, hasToken } from "./api.js";
-import { eventColumns, memberColumns, modelColumns, prefixColumns } from "./columns.js";
+import { eventColumns, memberColumns, modelColumns, prefixColumns, roleColumns } from "./columns.js";
 import { Decisions, addressOf, readDecisions } from "./decisions.js";
 import { Findings } from "./findings.js";
 import { LostIndex, withOutdatedCaches } from "./lost_index.js";
@@ -51,6 +51,11 @@ function sourceOf({ follow, version }) {
   return version ? `has configuration version ${version}` : "has no configuration yet";
 }
 
+const SLOS_SHOWN_MAX = 6;
+const shortList = (texts) => html`<span title=${texts.join("\n")}>
+  ${texts.slice(0, SLOS_SHOWN_MAX).join("; ")}${texts.length > SLOS_SHOWN_MAX && `; and ${count(texts.length - SLOS_SHOWN_MAX)} more`}
+</span>`;
+
 /** Gives the focus to the way back from a decision, else to the view's table, else to the view's link. */
 function focusView() {
   const target = document.querySelector(".page .back, .page table") ?? document.querySelector("nav [aria-current]");
@@ -77,6 +82,7 @@ class App extends Component {
     this.state = {
       view: "workers",
       samples: [],
+      readAt: {},
       stepMs: 5_000,
       range: 15,
       search: "",
@@ -106,7 +112,8 @@ class App extends Component {
     // An opened decision leads back to the search that found it.
     const search = opened ? this.state.search : id;
     const found = search === this.state.search ? this.state.found : undefined;
-    this.setState({ view: known, opened, search, found, decision: undefined, worker: null }, () => {
+    const readAt = { ...this.state.readAt, request: undefined };
+    this.setState({ view: known, opened, search, found, readAt, decision: undefined, worker: null }, () => {
       then?.();
       this.poll();
     });
@@ -147,7 +154,8 @@ class App extends Component {
     try {
       const next = await this.read();
       if (turn !== this.turn) return;
-      this.setState({ ...next, denied: false, problem: null });
+      this.setState({ ...next, denied: false, problem: null, readAt: { ...this.state.readAt, [this.shown()]: next.fleet.at_ms } });
+      this.readMembers();
     } catch (error) {
       if (turn !== this.turn) return;
       if (error instanceof Denied) {
@@ -161,6 +169,29 @@ class App extends Component {
     this.timer = setTimeout(() => this.poll(), POLL_MS);
   }
 
+  /** Names what the view has read. Each keeps its data while the router doesn't respond. */
+  shown() {
+    const { view, opened, search } = this.state;
+    return view === "decisions" && (opened || search) ? "request" : view;
+  }
+
+  /** A dead index node delays this response, so the page doesn't wait for it. */
+  async readMembers() {
+    if (this.readsMembers) return;
+    this.readsMembers = true;
+    // The next poll reports a router that doesn't respond.
+    const page = await get("members").catch(() => null);
+    this.readsMembers = false;
+    if (page) this.setState({ members: page.members, membersError: page.error, nodeFindings: page.findings });
+  }
+
+  /** Says how old the figures are while the router doesn't respond. */
+  outdated({ problem, fleet, view, readAt }) {
+    const own = view === "workers" || view === "index" ? fleet.at_ms : readAt[this.shown()];
+    const ofView = own === undefined ? " This view has no data." : ` This view has its data of ${time(own)}.`;
+    return `The router doesn't respond (${problem}). ${own === fleet.at_ms ? `The page shows its data of ${time(own)}.` : `The summary is of ${time(fleet.at_ms)}.${ofView}`}`;
+  }
+
   async read() {
     const { view, samples, queue } = this.state;
     const reads = [get("fleet").then((fleet) => ({ fleet: withOutdatedCaches(fleet) }))];
@@ -169,10 +200,8 @@ class App extends Component {
       reads.push(readDecisions(this.state));
     } else if (view === "prefixes") {
       reads.push(get("prefixes?limit=200"));
-    } else if (view === "index") {
-      reads.push(get("members").then(({ members, error }) => ({ members, membersError: error })));
     } else if (view === "events") {
-      reads.push(get("events"));
+      reads.push(get("events").then(({ events, history = [] }) => ({ events: [...events, ...history].sort((a, b) => b.at_ms - a.at_ms) })));
     } else if (view === "queue") {
       reads.push(getSamples("queue", queue?.samples ?? []).then((page) => ({ queue: page })));
     } else if (view === "savings") {
@@ -192,6 +221,7 @@ class App extends Component {
     if (state.denied) return html`<${SignIn} wrong=${state.wrong} done=${() => this.setState({ denied: false }, () => this.poll())} />`;
     const { fleet, view } = state;
     if (!fleet) return html`<main class="empty">${state.problem ? `The router can't be read: ${state.problem}` : "Loading…"}</main>`;
+    const roles = fleet.pools.flatMap(({ pool, roles = [] }) => roles.map((role) => ({ pool, ...role })));
     return html`<${Fragment}>
       <header>
         <h1><img src="console/icon.svg" alt="" width="20" height="20" />Cairn</h1>
@@ -203,17 +233,20 @@ class App extends Component {
         ${choose("Theme", state.theme, THEMES, (theme) => this.applyTheme(theme))}
         ${hasToken() && html`<button type="button" onClick=${() => (dropToken(), this.setState({ denied: true, wrong: false, fleet: null }))}>Sign out</button>`}
       </header>
-      ${state.problem && html`<p class="alert" role="alert">The router doesn't respond (${state.problem}). The page shows its data of ${time(fleet.at_ms)}.</p>`}
+      ${state.problem && html`<p class="alert" role="alert">${this.outdated(state)}</p>`}
+      ${fleet.draining && !state.problem && html`<p class="alert warning" role="status"><b>Stopping</b>This router finishes its requests, and rejects new ones. Then it exits.</p>`}
       <${LostIndex} fleet=${fleet} />
-      <${Findings} findings=${fleet.findings ?? []} />
+      <${Findings} findings=${[...(state.nodeFindings ?? []), ...(fleet.findings ?? [])]} />
       <main>
         <p class="hint scope">
           <b>Requests, latencies, savings and the queue are only those of this router${fleet.other_routers > 0 && `, 1 of ${count(fleet.other_routers + 1)}`}.</b>
           ${" "}Workers and caches are the whole fleet's. <code>cairn report</code> adds up all routers.
           ${fleet.configuration && ` This router ${sourceOf(fleet.configuration)}.`}
+          ${fleet.slos?.length > 0 && html`${" "}<b>SLOs:</b> <span class="slos">${shortList(fleet.slos)}</span>.`}
         </p>
-        ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
-          <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />
+        ${view === "workers" && (fleet.models?.length > 1 || roles.length > 0) && html`<section class="models" aria-label="Models">
+          ${fleet.models?.length > 1 && html`<${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />`}
+          ${roles.length > 0 && html`<${Table} label="Roles" columns=${roleColumns} rows=${roles} id=${(row) => `${row.pool} ${row.role}`} sort="pool" />`}
         </section>`}
         ${!state.opened && html`<${Summary} ...${state} colours=${this.colours()} />`}
         ${this.view(state)}
@@ -253,9 +286,9 @@ class App extends Component {
       return html`<section class="page">
         <div class="bar-of-tools">
           <h2>Events</h2>
-          <p class="hint">Workers that joined, left, drained or failed since this router started.</p>
+          <p class="hint">Changes of workers and SLOs since this router started, and the index's history of operators' changes and findings.</p>
         </div>
-        <${Table} label="Events" columns=${eventColumns} rows=${state.events ?? []} id=${(row) => `${row.at_ms}-${row.kind}-${row.pool}`} empty=${state.events ? "Nothing has changed since this router started." : "Loading…"} />
+        <${Table} label="Events" columns=${eventColumns} rows=${state.events ?? []} id=${(row) => `${row.at_ms}-${row.kind}-${row.pool}-${row.detail}`} empty=${state.events ? "Nothing has changed since this router started." : "Loading…"} />
       </section>`;
     }
     if (view === "savings") return html`<${Savings} savings=${state.savings} recent=${state.recentSavings} />`;

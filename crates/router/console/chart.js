@@ -8,7 +8,8 @@ const MINUTES = [1, 2, 5, 10, 15, 30].map((minutes) => 60 * minutes);
 
 /**
  * `label`, `times` and `span` (first and last moment) in s, `series`: [{ label, colour, dashed, values }], `format(value)`;
- * `tick(value)` for the axis, and its upper end `max` if that is fixed; `none`: text without any value.
+ * `tick(value)` for the axis, and its upper end `max` if that is fixed; `none`: text without any value;
+ * `marks`: [{ at_ms, detail }], which are drawn as lines.
  */
 export class Chart extends Component {
   constructor(props) {
@@ -63,7 +64,7 @@ export class Chart extends Component {
       padding: [10, 18, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, sync: { key: "cairn" }, points: { size: 6 } },
-      hooks: { setCursor: [(plot) => this.setState({ at: plot.cursor.idx })] },
+      hooks: { setCursor: [(plot) => this.setState({ at: plot.cursor.idx })], draw: [(plot) => this.drawMarks(plot, text)] },
       scales: { x: { time: true, range: () => this.props.span }, y: { range: (_, __, top) => [0, max ?? Math.max(top * 1.1, 1)] } },
       axes: [
         { ...axis, size: 22, space: 70, incrs: MINUTES, grid: { show: false }, values: (_, ticks) => ticks.map(minute) },
@@ -84,7 +85,24 @@ export class Chart extends Component {
     this.plot = new window.uPlot(options, this.data(), this.element);
   }
 
-  render({ label, series, format, times, none }, { at }) {
+  drawMarks({ ctx, bbox }, colour) {
+    const { marks = [], span } = this.props;
+    ctx.save();
+    ctx.strokeStyle = colour;
+    ctx.lineWidth = devicePixelRatio;
+    ctx.setLineDash([2 * devicePixelRatio]);
+    ctx.beginPath();
+    for (const { at_ms } of marks) {
+      const x = Math.round(bbox.left + (bbox.width * (at_ms / 1_000 - span[0])) / (span[1] - span[0]));
+      ctx.moveTo(x, bbox.top);
+      ctx.lineTo(x, bbox.top + bbox.height);
+    }
+    ctx.stroke();
+    ctx.restore();
+  }
+
+  render({ label, series, format, times, none, marks = [] }, { at }) {
+    const changes = marks.map((mark) => `${minute(mark.at_ms / 1_000, true)} ${mark.detail}`).join("\n");
     const index = at ?? times.length - 1;
     const shown = series.map((series) => ({ ...series, text: series.values[index] == null ? NONE : format(series.values[index]) }));
     const summary = shown.map((series) => `${series.label} ${series.text}`).join(", ");
@@ -97,7 +115,7 @@ export class Chart extends Component {
         ${none && isEmpty(series) && html`<span class="at">${none}</span>`}
         ${at != null && times[at] && !isEmpty(series) && html`<span class="at">${minute(times[at], true)}</span>`}
       </figcaption>
-      <div class="plot" ref=${this.keep} role="img" aria-label=${`${label} over time. Latest: ${summary}`}></div>
+      <div class="plot" ref=${this.keep} role="img" title=${changes || undefined} aria-label=${`${label} over time. Latest: ${summary}`}></div>
     </figure>`;
   }
 }

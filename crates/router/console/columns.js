@@ -1,6 +1,6 @@
 // The columns of all tables except that of candidates.
 import { html } from "./html.js";
-import { Name } from "./decision.js";
+import { COST, Name } from "./decision.js";
 import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, reusedShare, short, stateOf, statusOf, syncOf, time } from "./format.js";
 
 export const Badge = ({ table, name }) => {
@@ -35,13 +35,21 @@ export const modelColumns = [
   cells("engines_needed", "Needed", "Engines that the demand of all routers needs", "100px", (n, row) => (n > row.engines ? html`<span class="badge warn">${count(n)}</span>` : count(n))),
 ];
 
-export const workerColumns = (busiest) => [
+export const roleColumns = [
+  { ...poolColumn, label: "Model", width: "200px" },
+  { key: "role", label: "Role", width: "100px", value: (row) => row.role },
+  cells("engines", "Engines", "Engines of this role that take requests", "100px", count),
+  cells("needed", "Needed", "Engines of this role that the demand of all routers needs", "260px", (n, row) => html`<${Fill} share=${n / Math.max(row.engines, 1)} text=${html`<span class=${n > row.engines ? "badge warn" : ""}>${count(Math.ceil(n))}</span>`} />`),
+];
+
+/** `load(row)` is the length of a worker's bar, from 0 to 1. */
+export const workerColumns = (load) => [
   { key: "worker", label: "Worker", width: "240px", least: "180px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
   { key: "state", label: "State", width: "112px", value: stateOf, cell: (row) => html`<${Badge} table=${STATES} name=${stateOf(row)} />` },
   poolColumn,
   groupColumn,
   { key: "role", label: "Role", width: "72px", value: (row) => row.role },
-  cells("in_flight", "In flight", "Requests on the worker, from all routers", "104px", (n) => html`<${Fill} share=${n / busiest} text=${count(n)} />`),
+  cells("in_flight", "In flight", "Requests on the worker, from all routers. The bars of a role with spare engines are shorter", "104px", (n, row) => html`<${Fill} share=${load(row)} text=${count(n)} />`),
   cells("waiting", "Waiting", "Requests that wait for their first token", "84px", count),
   cells("kv_usage", "KV in use", "Share of the KV cache that running requests use", "88px", percent),
   {
@@ -59,21 +67,21 @@ export const workerColumns = (busiest) => [
 
 const plainDecisionColumns = [
   { key: "at_ms", label: "Time", width: "84px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
-  { key: "request_id", label: "Request", width: "290px", least: "90px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
+  { key: "request_id", label: "Request", width: "290px", least: "80px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
   poolColumn,
   tenantColumn,
   cells("tokens", "Prompt", "Prompt tokens", "76px", (n) => count(n || null)),
-  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", least: "90px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen && row.tokens ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
-  { key: "chosen", label: "Worker", width: "256px", least: "150px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
-  { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason?.replaceAll("_", " ") ?? statusOf(row) },
-  cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "80px", duration),
+  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", least: "84px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen && row.tokens ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
+  { key: "chosen", label: "Worker", width: "256px", least: "120px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
+  { key: "reason", label: "Reason", width: "160px", least: "90px", value: (row) => row.reason?.replaceAll("_", " ") ?? statusOf(row) },
+  cells("cost_ms", "Cost in ms", COST, "92px", count),
 ];
 
-const target = (key, label, hint) => ({ key, label, hint, width: "88px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
+const target = (key, label, hint) => ({ key, label, hint, width: "80px", optional: true, number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
 
 const hasClass = (row) => Number.isInteger((row.targets ?? row).class);
 
-const classColumn = { key: "class", label: "Class", width: "96px", value: (row) => (row.targets ?? row).class, cell: (row) => (hasClass(row) ? classOf(row.targets ?? row) : NONE) };
+const classColumn = { key: "class", label: "Class", width: "96px", least: "70px", value: (row) => (row.targets ?? row).class, cell: (row) => (hasClass(row) ? classOf(row.targets ?? row) : NONE) };
 
 const targetColumns = [
   target("ttft_ms", "TTFT SLO", "SLO for the time to first token"),
@@ -160,15 +168,23 @@ const EVENTS = {
   recovered: ["good", "Recovered"],
   cache_inexact: ["warn", "Cache data inexact"],
   cache_exact: ["good", "Cache data exact"],
+  engines_lost: ["bad", "Engines lost"],
+  finding_began: ["warn", "Finding began"],
+  finding_spread: ["warn", "Finding spread"],
+  finding_ended: ["good", "Finding ended"],
+  slos_changed: ["idle", "SLOs changed"],
+  change: ["idle", "Operator's change"],
 };
 
 export const eventColumns = [
   { key: "at_ms", label: "Time", width: "120px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
   { key: "kind", label: "Event", width: "170px", value: (row) => row.kind, cell: (row) => html`<${Badge} table=${EVENTS} name=${row.kind} />` },
   cells("count", "Workers", "Number of workers", "90px", count),
-  poolColumn,
-  { key: "workers", label: "Names", width: "640px", least: "300px", cell: (row) => html`<span title=${row.workers.join("\n")}>${row.workers.join(", ")}${row.count > row.workers.length ? ` and ${count(row.count - row.workers.length)} more` : ""}</span>` },
+  { ...poolColumn, cell: (row) => (row.detail && !row.pool ? NONE : poolColumn.cell(row)) },
+  { key: "workers", label: "Details", width: "640px", least: "300px", cell: (row) => html`<span title=${details(row)}>${details(row)}</span>` },
 ];
+
+const details = ({ detail, workers, count: all }) => detail ?? `${workers.join(", ")}${all > workers.length ? ` and ${count(all - workers.length)} more` : ""}`;
 
 const reused = (row) => reusedShare(row.tokens, row.new_tokens);
 const memberKind = (row) => (row.disk_alarm || row.lag == null ? "bad" : row.role === "leader" ? "good" : "idle");

@@ -6,16 +6,18 @@ import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, reu
 // The terms of the cost. Each has a column, and a colour in the bar.
 const PARTS = [
   { key: "queue_ms", label: "Queue", colour: "a", hint: "Time until the prefill starts" },
-  { key: "fetch_ms", label: "Load", colour: "b", hint: "Time to load cached blocks from other tiers" },
+  { key: "fetch_ms", label: "Fetch", colour: "b", hint: "Time to load cached blocks from other tiers" },
   { key: "prefill_ms", label: "Prefill", colour: "c", hint: "Time to compute the new tokens" },
   { key: "transfer_ms", label: "Transfer", colour: "d", hint: "Time to send the KV blocks to the decode worker" },
-  { key: "others_ms", label: "Others", colour: "e", hint: "Delay that this prefill adds for later requests" },
+  { key: "others_ms", label: "Penalty", colour: "e", hint: "Delay that this prefill adds for later requests" },
   { key: "batch_ms", label: "Batch", colour: "f", hint: "Slower steps, for this response and the others in the batch" },
   { key: "memory_ms", label: "Memory", colour: "g", hint: "KV memory that the request takes until its response ends" },
-  { key: "risk_ms", label: "SLO risk", colour: "h", hint: "SLO misses that the request is expected to cause" },
-  { key: "slowdown_ms", label: "Slowness", colour: "i", hint: "Time by which the response takes longer because the worker is slow" },
+  { key: "risk_ms", label: "Risk", colour: "h", hint: "SLO misses that the request is expected to cause" },
+  { key: "slowdown_ms", label: "Slow", colour: "i", hint: "Time by which the response takes longer because the worker is slow" },
 ];
 const CREDIT = { key: "paid_ms", label: "Credit", hint: "Discount that sends a request with a hot prefix to an idle worker" };
+const EXCLUDED = "This request must not go there: an earlier attempt failed there, or the worker can't serve it";
+export const COST = "What the choice costs this request and the others: its estimated TTFT, plus penalties. It isn't a time that the client sees";
 const tenths = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
 const words = (name) => String(name).replaceAll("_", " ");
 
@@ -70,12 +72,12 @@ const columns = (decision, longest) => [
     label: "Outcome",
     width: "122px",
     value: (row) => outcome(decision, row),
-    cell: (row) => html`<span class=${row.worker === decision.chosen ? "badge good" : ""}>${outcome(decision, row)}</span>`,
+    cell: (row) => html`<span class=${row.worker === decision.chosen ? "badge good" : ""} title=${row.why_not === "excluded" ? EXCLUDED : undefined}>${outcome(decision, row)}</span>`,
   },
   {
     key: "cost_ms",
     label: "Cost in ms",
-    hint: "The sum of the terms to its right. The lowest cost wins; the policy decides among nearly equal ones.",
+    hint: `${COST}. It is the sum of the terms to its right. The lowest cost wins; the policy decides among nearly equal ones.`,
     width: "178px",
     number: true,
     value: (row) => row.cost_ms,
@@ -87,7 +89,7 @@ const columns = (decision, longest) => [
   { key: "in_flight", label: "In flight", hint: "Requests on the worker", width: "78px", number: true, value: (row) => row.in_flight },
   {
     key: "why",
-    label: "Why no hit",
+    label: "No cache hit",
     hint: "Why the worker has nothing of the prompt cached",
     width: "240px",
     least: "150px",

@@ -27,22 +27,23 @@ function nearest(requests, at) {
   return requests.filter((one) => distance(one) <= (one.candidates ? 0 : SAME_TIME_MS)).sort((a, b) => distance(a) - distance(b))[0];
 }
 
+const isRunning = ({ request, targets }) => request?.status === null || targets?.ended === false;
 const withId = async (id, query) => requestsOf(await get(`decisions?${query}&id=${encodeURIComponent(id)}`));
 const otherRouters = async () => ({ routers: (await get("routers")).routers ?? [] });
 
 /** Reads what the view needs, as a change of the page's state. */
 export async function readDecisions({ opened, decision, search, found, paused, decisions }) {
   if (opened) {
-    const isRunning = decision?.request?.status === null || decision?.targets?.ended === false;
-    if (decision && !isRunning) return {};
+    if (decision && !isRunning(decision)) return {};
     const latest = nearest(await withId(opened.id, `limit=${KEPT_MAX}`), opened.at) ?? decision;
     return latest ? { decision: latest } : { decision: null, ...(await otherRouters()) };
   }
   if (search) {
     // What was found stays, even if the router forgets it.
-    if (found?.length) return {};
+    if (found?.length && !found.some(isRunning)) return {};
     const requests = await withId(search, `summary=true&limit=${ROWS_MAX}`);
-    return { found: requests, ...(requests.length ? {} : await otherRouters()) };
+    if (requests.length) return { found: requests };
+    return found?.length ? {} : { found: [], ...(await otherRouters()) };
   }
   if (paused && decisions) return {};
   return { decisions: requestsOf(await get(`decisions?summary=true&limit=${ROWS_MAX}`)).slice(0, ROWS_MAX) };

@@ -61,7 +61,7 @@ export const STATES = {
   stalled: ["bad", "Stalled", "It accepts requests and makes no progress. It gets requests again when it answers a probe."],
   sibling_failed: ["bad", "Group failed", "A rank of its group is dead or stalled. It gets requests again when it answers a probe."],
   slow: ["warn", "Slow", "Its responses take much longer than those of other workers. It gets fewer requests."],
-  breaker_open: ["bad", "Excluded", "Too many of its requests failed. It gets a trial request soon."],
+  breaker_open: ["bad", "Breaker open", "Too many of its requests failed. It gets a trial request soon."],
   key_refused: ["bad", "Key rejected", "The engine requires another API key. Set engine_api_key_file."],
   overloaded: ["warn", "Overloaded", "The engine answered that it is busy. It gets requests again after a pause."],
   draining: ["warn", "Draining", "Finishes its requests and gets no new ones."],

@@ -48,7 +48,7 @@ export class Queue extends Component {
     const waits = series(samples, GROUPS[by][1], (rows) => Math.max(0, ...rows.map((row) => row.longest_ms)));
     // A chart keeps the series that it was made with.
     const key = JSON.stringify(depth.map((one) => one.label));
-    const missing = chosen(queue.pools).filter((row) => row.engines_missing > 0);
+    const missing = chosen(queue.pools).filter((row) => row.remedy);
     return html`<section class="page">
       <div class="bar-of-tools">
         <h2>Queue</h2>
@@ -59,7 +59,7 @@ export class Queue extends Component {
         <div class="choices" role="group" aria-label="Lines">
           ${Object.entries(GROUPS).map(([name, [label]]) => html`<button type="button" aria-pressed=${by === name ? "true" : "false"} onClick=${() => this.setState({ by: name })}>${label}</button>`)}
         </div>
-        <p class="hint">${missing.map((row) => `Pool ${row.pool} has ${count(row.engines)} engines and needs ${count(row.engines_missing)} more.`).join(" ") || "The requests that wait in this router."}</p>
+        <p class="hint">${missing.map((row) => `Pool ${row.pool}: ${row.remedy}.`).join(" ") || "The requests that wait in this router."}</p>
       </div>
       <div class="charts">
         <${Chart} key=${`depth ${key}`} label="Waiting requests" ...${axes} format=${count} tick=${(n) => (Number.isInteger(n) ? short(n) : "")} series=${depth} />

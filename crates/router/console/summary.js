@@ -34,17 +34,24 @@ export function Summary({ fleet, samples, stepMs, range, colours }) {
     tiles.pop();
     tiles.unshift(["SLO attainment", percent(met / all), `${count(all - met)} missed, ${count(sum(minute, "failures"))} failed`]);
   }
-  return html`<section class="summary" aria-label="Summary">
+  // It rejects new requests on purpose, and nobody judges those.
+  if (fleet.draining) tiles[0] = ["This router", "Stopping", `${count(fleet.in_flight)} still in flight`];
+  const hasSlos = fleet.slos?.length > 0 || sum(shown, "target_requests") > 0;
+  const axes = { theme: colours, times, span, marks: (fleet.changes ?? []).filter((change) => change.at_ms > span[0] * 1_000) };
+  const latency = (name, key) => html`<${Chart} label=${fleet.has_batch_class ? `${key.toUpperCase()} without batch classes` : `${name} (${key.toUpperCase()})`} ...${axes} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
+    { label: "p50", colour: "a", values: shown.map((sample) => sample[`${key}_p50_ms`]) },
+    { label: "p95", colour: "c", values: shown.map((sample) => sample[`${key}_p95_ms`]) },
+  ]} />`;
+  return html`<section class=${hasSlos ? "summary with-slos" : "summary"} aria-label="Summary">
     <dl class="tiles">
       ${tiles.map(([name, value, more]) => html`<div><dt>${name}</dt><dd>${value}</dd><dd class="more">${more}</dd></div>`)}
     </dl>
-    <${Chart} label="Prompt tokens reused" theme=${colours} times=${times} span=${span} format=${percent} max=${1} series=${[
+    ${hasSlos && html`<${Chart} label="SLO attainment" ...${axes} format=${percent} max=${1} series=${[{ label: "met", colour: "a", values: share("requests_in_time", "target_requests") }]} />`}
+    <${Chart} label="Prompt tokens reused" ...${axes} format=${percent} max=${1} series=${[
       { label: "reported", colour: "a", values: share("reported_cached_tokens", "reported_prompt_tokens") },
       { label: "predicted", colour: "b", dashed: true, values: predicted },
     ]} />
-    <${Chart} label=${fleet.has_batch_class ? "TTFT without batch classes" : "Time to first token (TTFT)"} theme=${colours} times=${times} span=${span} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
-      { label: "p50", colour: "a", values: shown.map((sample) => sample.ttft_p50_ms) },
-      { label: "p95", colour: "c", values: shown.map((sample) => sample.ttft_p95_ms) },
-    ]} />
+    ${latency("Time to first token", "ttft")}
+    ${hasSlos && latency("Time per output token", "tpot")}
   </section>`;
 }

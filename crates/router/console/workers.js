@@ -5,6 +5,21 @@ import { Finding } from "./findings.js";
 import { Table } from "./table.js";
 import { STATES, SYNC, count, look, stateOf, syncOf } from "./format.js";
 
+/**
+ * Compares each worker with the busiest one. A decode worker holds many more requests than a prefill worker, so in a pool with these
+ * roles, a worker is compared within its role, and scaled by the share of that role's engines that is needed.
+ */
+function loads({ workers, pools }) {
+  const roles = new Map(pools.map((row) => [row.pool, row.roles ?? []]));
+  const roleOf = (row) => roles.get(row.pool)?.[row.role === "prefill" ? 0 : 1];
+  const busiest = new Map();
+  for (const row of workers) busiest.set(roleOf(row), Math.max(busiest.get(roleOf(row)) ?? 1, row.in_flight));
+  return (row) => {
+    const role = roleOf(row);
+    return (row.in_flight / busiest.get(role)) * (role ? Math.min(1, role.needed / Math.max(role.engines, 1)) : 1);
+  };
+}
+
 /** `set(change)` changes the filters or the opened `worker`. */
 export function Workers({ fleet, text, pool, only, worker, set, close }) {
   const words = text.toLowerCase().split(/\s+/).filter(Boolean);
@@ -16,7 +31,6 @@ export function Workers({ fleet, text, pool, only, worker, set, close }) {
   };
   const rows = fleet.workers.filter(matches);
   const inexact = fleet.workers.filter((row) => row.sync_state !== "exact").length;
-  const busiest = Math.max(1, ...fleet.workers.map((row) => row.in_flight));
   const choice = (name, label, number) => html`<button type="button" aria-pressed=${only === name ? "true" : "false"} onClick=${() => set({ only: name })}>
     ${label} <span class="dim">${count(number)}</span>
   </button>`;
@@ -37,7 +51,7 @@ export function Workers({ fleet, text, pool, only, worker, set, close }) {
       <span class="hint" role="status">${rows.length < fleet.workers_total ? `${count(rows.length)} of ${count(fleet.workers_total)} shown` : ""}</span>
     </div>
     <div class="split">
-      <${Table} label="Workers" columns=${workerColumns(busiest)} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => set({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
+      <${Table} label="Workers" columns=${workerColumns(loads(fleet))} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => set({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
       ${opened && html`<${Worker} key=${opened.id} row=${opened} findings=${(fleet.findings ?? []).filter((found) => found.worker === opened.worker)} close=${close} />`}
     </div>
   </section>`;

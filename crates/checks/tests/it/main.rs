@@ -46,25 +46,21 @@ fn page_of_checks_is_current() {
 }
 
 /// The variants of `Check` that the sources below a directory name.
-fn named_below(directory: &Path) -> BTreeSet<String> {
-    let mut named = BTreeSet::new();
-    for entry in std::fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            named.extend(named_below(&path));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let source = std::fs::read_to_string(path).unwrap();
-            let variant = |rest: &str| rest.chars().take_while(char::is_ascii_alphanumeric).collect();
-            named.extend(source.split("Check::").skip(1).map(variant));
-        }
+fn named_below(path: &Path) -> BTreeSet<String> {
+    if path.is_dir() {
+        let entries = std::fs::read_dir(path).unwrap();
+        return entries.flat_map(|entry| named_below(&entry.unwrap().path())).collect();
     }
-    named
+    let source = std::fs::read_to_string(path).unwrap();
+    let variant = |rest: &str| rest.chars().take_while(char::is_ascii_alphanumeric).collect();
+    source.split("Check::").skip(1).map(variant).collect()
 }
 
 #[test]
 fn each_entry_has_its_own_name_and_is_reported() {
     let mut names = BTreeSet::new();
-    let of_doctor = named_below(&in_repository("crates/operator/src/doctor"));
+    let mut of_doctor = named_below(&in_repository("crates/operator/src/doctor"));
+    of_doctor.extend(named_below(&in_repository("crates/checks/src/shared.rs")));
     let of_routers = named_below(&in_repository("crates/router/src"));
     for group in GROUPS {
         let reported = match group.reporter {

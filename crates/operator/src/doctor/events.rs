@@ -224,12 +224,10 @@ fn check_worker(
             "the engine doesn't answer its agent".to_owned(),
             "start it, and see its log".to_owned(),
         ),
-        "lease_lapsed" => (
-            Severity::Error,
-            Check::AgentSilent,
-            format!("its agent {} doesn't report any more", worker.agent),
-            "start `cairn agent` on the engine's host, and check that it reaches the index".to_owned(),
-        ),
+        "lease_lapsed" => {
+            let fault = cairn_checks::Fault::of_silent_agent(&worker.agent);
+            (Severity::Error, fault.check, fault.problem, fault.change)
+        }
         "no_events" if dialect(type_of(worker)).advice.is_none() => return,
         "no_events" => (
             Severity::Warning,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_checks::thresholds::{ENTRIES_BEHIND_MAX, STARVED_ELECTIONS_MIN};
-use cairn_checks::{Check, Severity};
+use cairn_checks::{Check, Fault, Severity};
 
 use super::finding::Findings;
 use super::fleet::Fleet;
@@ -43,81 +43,47 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                  or move it to another host. Check that its host doesn't swap",
             );
         }
-        let (problem, change) = match member.role.as_str() {
-            "unreachable" => (
-                match member.disk_alarm.as_str() {
-                    "" => "the other nodes can't reach it, so the index survives fewer failures".to_owned(),
-                    cause => format!("the other nodes can't reach it, so the index survives fewer failures: {cause}"),
-                },
-                match index.leader {
-                    // Without a majority, nothing can be removed.
-                    0 => "start it".to_owned(),
-                    _ => format!("start it, or remove it: cairn members remove {}", member.id),
-                },
-            ),
-            "emptied" => (
-                "it lost its data, or runs with an older data directory".to_owned(),
-                "start it at the same address with its latest `data_dir`, or with an empty one: it joins again"
-                    .to_owned(),
-            ),
-            // With a disk alarm, the node continues once there is space.
-            "stopped" if member.disk_alarm.is_empty() => (
-                "Raft has stopped there".to_owned(),
-                "see its log, and restart it".to_owned(),
-            ),
-            "removed" => (
-                "it runs, but isn't a member any more".to_owned(),
-                "stop it. It joins again if it is listed in `initial_members` and starts with an empty `data_dir`"
-                    .to_owned(),
-            ),
-            _ => {
-                digests
-                    .entry(member.applied_index)
-                    .or_default()
-                    .push((&member.digest, member.id));
-                if member.role == "learner" && member.term > 0 {
-                    findings.add(
-                        Severity::Warning,
-                        Check::IndexLearner,
-                        place.clone(),
-                        "it doesn't vote yet, so the index survives fewer failures",
-                        format!(
-                            "wait until it has caught up. If that doesn't end: cairn members add {} {}",
-                            member.id, member.address
-                        ),
-                    );
-                }
-                let behind = latest - member.applied_index;
-                if behind > ENTRIES_BEHIND_MAX {
-                    findings.add(
-                        Severity::Warning,
-                        Check::IndexBehind,
-                        place.clone(),
-                        format!("it is {behind} log entries behind the others, so its routers decide by old data"),
-                        "check its CPU, disk and network; `cairn_index_read_age_ms` shows whether it catches up",
-                    );
-                }
-                if member.term == 0 && !member.disk_alarm.is_empty() {
-                    findings.add(
-                        Severity::Error,
-                        Check::IndexMember,
-                        place,
-                        member.disk_alarm.clone(),
-                        "start the nodes that it waits for, and correct what they report",
-                    );
-                } else if !member.disk_alarm.is_empty() {
-                    findings.add(
-                        Severity::Error,
-                        Check::DiskAlarm,
-                        place,
-                        format!("it accepts no writes: {}", member.disk_alarm),
-                        "free some space, or raise `disk_quota_mib`",
-                    );
-                }
-                continue;
-            }
-        };
-        findings.add(Severity::Error, Check::IndexMember, place, problem, change);
+        let fault = Fault::of_index_node(
+            member.id,
+            &member.role,
+            member.term,
+            &member.disk_alarm,
+            index.leader != 0,
+        );
+        let is_out = fault.as_ref().is_some_and(|fault| fault.check == Check::IndexMember);
+        if let Some(fault) = fault {
+            findings.add(Severity::Error, fault.check, place.clone(), fault.problem, fault.change);
+        }
+        if is_out {
+            continue;
+        }
+
+        digests
+            .entry(member.applied_index)
+            .or_default()
+            .push((&member.digest, member.id));
+        if member.role == "learner" && member.term > 0 {
+            findings.add(
+                Severity::Warning,
+                Check::IndexLearner,
+                place.clone(),
+                "it doesn't vote yet, so the index survives fewer failures",
+                format!(
+                    "wait until it has caught up. If that doesn't end: cairn members add {} {}",
+                    member.id, member.address
+                ),
+            );
+        }
+        let behind = latest - member.applied_index;
+        if behind > ENTRIES_BEHIND_MAX {
+            findings.add(
+                Severity::Warning,
+                Check::IndexBehind,
+                place,
+                format!("it is {behind} log entries behind the others, so its routers decide by old data"),
+                "check its CPU, disk and network; `cairn_index_read_age_ms` shows whether it catches up",
+            );
+        }
     }
     for (applied, digests) in digests {
         if digests.iter().any(|(digest, _)| *digest != digests[0].0) {

@@ -1,4 +1,4 @@
-//! An hour of samples: requests, cache hits and time to first token.
+//! An hour of samples: requests, cache hits and latencies.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,13 +12,14 @@ use crate::metrics::Metrics;
 
 /// Time between two samples.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
-/// Number of samples kept: an hour, in 80 kB.
+/// Number of samples kept: an hour, in 110 kB.
 pub(crate) const SAMPLES_MAX: usize = 720;
 
 /// The samples, and what happened since the last sample.
 #[derive(Default)]
 pub(crate) struct History {
     ttft: Latencies,
+    tpot: Latencies,
     kept: Mutex<Kept>,
 }
 
@@ -60,12 +61,19 @@ struct Sample {
     counts: Counts,
     ttft_p50_ms: Option<f64>,
     ttft_p95_ms: Option<f64>,
+    tpot_p50_ms: Option<f64>,
+    tpot_p95_ms: Option<f64>,
 }
 
 impl History {
     /// Adds a stream's time to first token. Batch classes are left out, since their waits are intended.
     pub(crate) fn add_ttft(&self, ttft: Duration) {
         self.ttft.add(ttft);
+    }
+
+    /// Adds a stream's mean time per output token, likewise.
+    pub(crate) fn add_tpot(&self, tpot: Duration) {
+        self.tpot.add(tpot);
     }
 
     /// Ends a step.
@@ -85,10 +93,10 @@ impl History {
     }
 
     fn push(&self, at_ms: u64, in_flight: usize, now: Counts) {
-        let ttft = self
-            .ttft
-            .take([50.0, 95.0])
-            .map(|all| all.map(|ms| (ms * 100.0).round() / 100.0));
+        let [ttft, tpot] = [&self.ttft, &self.tpot].map(|latencies| {
+            let percentiles = latencies.take([50.0, 95.0]);
+            percentiles.map(|all| all.map(|ms| (ms * 100.0).round() / 100.0))
+        });
         let mut kept = self.kept.lock();
         let before = std::mem::replace(&mut kept.before, now);
         if kept.samples.len() == SAMPLES_MAX {
@@ -110,6 +118,8 @@ impl History {
             },
             ttft_p50_ms: ttft.map(|[p50, _]| p50),
             ttft_p95_ms: ttft.map(|[_, p95]| p95),
+            tpot_p50_ms: tpot.map(|[p50, _]| p50),
+            tpot_p95_ms: tpot.map(|[_, p95]| p95),
         });
     }
 

@@ -4,8 +4,10 @@
 //! the index's members are requested at most once per [`members::MAX_AGE`].
 
 mod assets;
+pub(crate) mod changes;
 mod fleet_page;
 mod members;
+mod slos;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,6 +54,11 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
         let recent = &operator.recent;
         let condition = |worker| operator.routing.lock().status().condition(worker);
         recent.events.observe(now_ms(), &operator.cluster.fleet(), condition);
+        // A router that follows the cluster has no SLOs before its first version.
+        if operator.preparer.tenants.check_known().is_ok() {
+            let slos = slos::in_force(&operator.cluster.live.queue(), &operator.cluster.fleet());
+            recent.slo_changes.lock().observe(now_ms(), slos);
+        }
         operator.metrics.savings.remember(Instant::now());
         operator.metrics.traffic.advance(Instant::now());
         pool_summaries::sample(&operator);
@@ -106,7 +113,9 @@ pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> 
         }
         "/cairn/events" => {
             no_parameters(query)?;
-            recent.events.to_json()
+            let mut page = recent.events.to_json();
+            page["history"] = json!([changes::by_operators(operator), changes::of_index(operator)].concat());
+            page
         }
         "/cairn/prefixes" => {
             let limit = number(query, "limit")?.map_or(PREFIXES_DEFAULT, |n| usize::try_from(n).unwrap_or(usize::MAX));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_index::Role;
 use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
@@ -33,6 +34,51 @@ pub(crate) fn engines(demand: &Demand) -> (usize, usize) {
         demand.engines_needed().into_iter().fold(by_role, f64::max),
     );
     (engines, (needed.ceil() as usize).saturating_sub(engines))
+}
+
+/// The engines of one role of a pool that disaggregates requests.
+#[derive(serde::Serialize)]
+pub(crate) struct RoleSupply {
+    role: &'static str,
+    /// Engines that take requests.
+    engines: usize,
+    needed: f64,
+}
+
+impl RoleSupply {
+    fn missing(&self) -> usize {
+        (self.needed.ceil() as usize).saturating_sub(self.engines)
+    }
+}
+
+/// Empty for a pool without these roles. Engines that serve whole requests count as decode engines, as in the demand.
+pub(crate) fn by_role(demand: &Demand, pool: &Pool) -> Vec<RoleSupply> {
+    let supply = |(role, needed): (&'static str, f64)| {
+        let of_role = pool.workers.iter().filter(|worker| {
+            let serves = worker.engine.serves() && !worker.engine.is_asleep() && !worker.draining;
+            serves && (worker.spec.role == Role::Prefill) == (role == "prefill")
+        });
+        // A DP group is one engine.
+        let engines = of_role.map(|worker| worker.group().map_or(&worker.engine.url, |group| &group.servers[0]));
+        let engines = BTreeSet::from_iter(engines).len();
+        RoleSupply { role, engines, needed }
+    };
+    let needs = engines_by_role(demand).into_iter().flatten();
+    ["prefill", "decode"].into_iter().zip(needs).map(supply).collect()
+}
+
+/// The remedy for a pool that lacks engines. Spare engines of one role don't make up for those of the other.
+pub(crate) fn engines_to_add(demand: &Demand, pool: &Pool) -> Option<String> {
+    let remedy = |kind: &str, engines: usize, missing: usize| {
+        (missing > 0).then(|| format!("add {kind}: the pool has {engines}, and its demand needs {missing} more"))
+    };
+    let of_role = |own: &RoleSupply| remedy(&format!("{} engines", own.role), own.engines, own.missing());
+    let of_roles = Vec::from_iter(by_role(demand, pool).iter().filter_map(of_role));
+    let (engines, missing) = engines(demand);
+    match of_roles.is_empty() {
+        true => remedy("engines", engines, missing),
+        false => Some(of_roles.join("; ")),
+    }
 }
 
 /// For each target that more engines wouldn't meet, the problem in words.
@@ -68,6 +114,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
     json!({
         "engines": engines,
         "engines_missing": missing,
+        "remedy": engines_to_add(&demand, pool),
         "waiting": {"engines_busy": demand.waiting_for_engines, "working_set": demand.waiting_for_working_set},
         "bytes": demand.bytes,
         "longest_wait_ms": demand.longest_wait.0 / 1_000,

@@ -1,6 +1,7 @@
 //! What is wrong with workers, pools and responses at the moment. Status, console, metrics and `cairn doctor` all show this list.
 
 mod adapters;
+mod attainment;
 mod caches;
 pub(crate) mod configuration;
 mod edits;
@@ -10,6 +11,7 @@ mod limits;
 mod list;
 mod log;
 mod long_prompts;
+mod lost_engines;
 mod lost_hits;
 mod names;
 pub(crate) mod objectives;
@@ -24,12 +26,13 @@ mod transfers;
 mod waits;
 mod watched_files;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_checks::Check;
 use cairn_checks::thresholds::{FAILED_RESPONSES_MIN, FAILED_RESPONSES_PERCENT_MIN, RESPONSES_JUDGED_FOR};
+use cairn_checks::{Check, Fault};
+use cairn_index::LeaseState;
 use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
 use cairn_routing::Condition;
 use cairn_routing::thresholds::FAULTS_AMONG;
@@ -55,7 +58,7 @@ const QUARANTINED_MAX: usize = 10;
 /// Logs the findings, and sends them and the adapters to the index, for as long as the router runs.
 pub(crate) async fn publish(operator: Arc<Operator>) {
     let mut other_traffic = other_traffic::OtherTraffic::default();
-    let mut log = log::FindingLog::default();
+    let mut episodes = cairn_proto::Episodes::default();
     loop {
         {
             let mut responses = operator.recent.responses.lock();
@@ -71,7 +74,7 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
         operator.recent.revisions.lock().sample(&fleet, &operator.routing, now);
         drop(fleet);
         let findings = find(&operator);
-        log.observe(&findings, now).iter().for_each(log::Line::write);
+        episodes.observe(&findings, now).iter().for_each(log::write);
         operator.load_sync.send_notes(notes_with(&operator, findings));
         tokio::time::sleep(INTERVAL).await;
     }
@@ -118,11 +121,43 @@ fn described_groups(fleet: &Fleet) -> Vec<LockstepGroup> {
 
 /// The findings for operators' pages.
 pub(crate) fn to_json(operator: &Operator) -> Value {
-    let one = |f: Finding| {
-        json!({"check": f.check, "severity": f.severity, "pool": f.pool, "worker": f.worker, "problem": f.problem,
-            "change": f.change, "router": f.router})
+    find(operator).iter().take(FINDINGS_MAX).map(json_of).collect()
+}
+
+/// The same for the console, with the silent agents that `cairn doctor` finds by itself.
+pub(crate) fn for_console(operator: &Operator) -> Value {
+    let view = operator.cluster.view();
+    let silent: Vec<Finding> = {
+        let index = view.index();
+        let registry = index.registry();
+        let silent = registry.engines().filter_map(|(_, worker)| {
+            let source = registry.sources.get(&worker.source)?;
+            (source.lease != LeaseState::Live && !worker.draining).then_some((&source.agent, worker))
+        });
+        let by_agent = BTreeMap::from_iter(silent).into_iter().take(FINDINGS_MAX);
+        by_agent
+            .map(|(agent, worker)| error_of(Fault::of_silent_agent(agent), format!("Host {}", worker.spec.host)))
+            .collect()
     };
-    find(operator).into_iter().take(FINDINGS_MAX).map(one).collect()
+    let all = silent.into_iter().chain(find(operator)).take(FINDINGS_MAX);
+    all.map(|finding| json_of(&finding)).collect()
+}
+
+/// A fault at a place that is neither a pool nor a router.
+pub(crate) fn error_of(fault: Fault, place: String) -> Finding {
+    Finding {
+        check: fault.check.name().into(),
+        severity: ERROR.name().into(),
+        worker: place,
+        problem: fault.problem,
+        change: fault.change,
+        ..Finding::default()
+    }
+}
+
+pub(crate) fn json_of(f: &Finding) -> Value {
+    json!({"check": f.check, "severity": f.severity, "pool": f.pool, "worker": f.worker, "problem": f.problem,
+        "change": f.change, "router": f.router})
 }
 
 /// Sets the gauge of findings.
@@ -135,7 +170,7 @@ pub(crate) fn count(operator: &Operator) {
     {
         let pool = PoolLabel::of(&pool);
         // Alerts leave out notes.
-        let severity = if lost_hits::is_check(&check) {
+        let severity = if lost_hits::is_check(&check) || check == Check::SlosMissed.name() {
             NOTE.name().to_owned()
         } else {
             severity
@@ -152,7 +187,10 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     let queue = operator.cluster.live.queue();
     configuration::check(operator, &mut findings);
-    of_responses(operator, &queue, &mut findings);
+    // A router that is stopping rejects new requests on purpose.
+    if !operator.admission.is_draining() {
+        of_responses(operator, &queue, &mut findings);
+    }
     of_quarantine(operator, &mut findings);
     limits::check_shares(operator, &mut findings);
     watched_files::check(&mut findings);
@@ -168,6 +206,12 @@ fn find(operator: &Operator) -> Vec<Finding> {
         &mut findings,
     );
     long_prompts::check(&operator.metrics.traffic, &mut findings);
+    let events = operator.cluster.view().index().registry().events.clone();
+    let engines_of = |name: &str| {
+        let workers = fleet.pool(name).into_iter().flat_map(|pool| &pool.workers);
+        BTreeSet::from_iter(workers.map(|worker| &worker.engine.url)).len()
+    };
+    lost_engines::check(events.iter(), engines_of, crate::runtime::now_ms(), &mut findings);
     names::check(operator, &fleet, &mut findings);
     let mut waits = waits::Waits::default();
     for pool in &fleet.pools {
@@ -191,7 +235,8 @@ fn find(operator: &Operator) -> Vec<Finding> {
         // A trainer sends all rollouts of a step at once.
         let is_training = operator.config.training.enabled;
         if !is_training {
-            waits.check(operator, &fleet, &pool.name, &mut findings);
+            waits.check(operator, &fleet, pool, &mut findings);
+            attainment::check(operator, &fleet, pool, &mut findings);
         }
         let locked = operator.routing.lock();
         let routing = locked.status();
@@ -288,7 +333,8 @@ fn of_responses(operator: &Operator, queue: &QueueConfig, findings: &mut Finding
             ERROR,
             Check::FailedRequests,
             problem,
-            "see the other findings, and cairn_router_refused_total",
+            "open a failed request in the console's Decisions, or with `cairn explain --request ID`; cairn_router_refused_total counts \
+             the router's own rejections by cause",
         );
     }
 }

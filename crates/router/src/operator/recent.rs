@@ -17,6 +17,7 @@ pub(crate) use events::Events;
 pub(crate) struct Recent {
     /// Changes of the fleet.
     pub events: Events,
+    pub slo_changes: parking_lot::Mutex<super::console::changes::SloChanges>,
     /// All responses, the failed ones and the rejections for a deadline since the start, at each of the last seconds.
     pub responses: parking_lot::Mutex<std::collections::VecDeque<[u64; 3]>>,
     /// Why adapters couldn't be loaded again, by the engine's URL and the adapter's name, with the time of the attempt.

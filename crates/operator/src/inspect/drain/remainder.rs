@@ -56,7 +56,7 @@ impl NeedsByRole {
         });
         let pools = page["pools"].as_array().into_iter().flatten().filter_map(|pool| {
             let needs = ByRole::deserialize(&pool["queue"]["engines_needed_by_role"]).ok()?;
-            Some((pool["name"].as_str()?.to_owned(), needs))
+            Some((pool["pool"].as_str()?.to_owned(), needs))
         });
         Self(pools.collect())
     }

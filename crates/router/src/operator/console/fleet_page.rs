@@ -5,13 +5,16 @@ use cairn_index::{IndexState, Role, Tier};
 use cairn_routing::{BreakerState, Condition, Load, ViewState};
 use serde::Serialize;
 
+use super::{changes, slos};
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
-use crate::operator::Operator;
 use crate::operator::pool_summaries::{self, pool_summary_json};
+use crate::operator::{Operator, demand};
 
 /// Maximum number of workers on the page.
 const WORKERS_MAX: usize = 10_000;
+/// The longest time that the charts show.
+const CHARTS_MS: u64 = 3_600_000;
 /// Unit of [`Load::kv_usage`].
 const KV_USAGE_FULL: f32 = 1_024.0;
 
@@ -30,6 +33,10 @@ struct Page<'a> {
     in_flight: usize,
     view: ViewRow,
     findings: serde_json::Value,
+    /// The SLOs in force, as texts.
+    slos: Vec<String>,
+    /// The operators' changes that the charts can show.
+    changes: Vec<changes::Entry>,
     pools: Vec<PoolRow<'a>>,
     /// The summary of each pool, with this router's requests.
     models: Vec<serde_json::Value>,
@@ -52,6 +59,7 @@ struct PoolRow<'a> {
     models: &'a [String],
     workers: usize,
     ready: usize,
+    roles: Vec<demand::RoleSupply>,
 }
 
 #[derive(Serialize)]
@@ -155,6 +163,10 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             .take(pool.workers.len())
             .filter(|row| row.state == "ready")
             .count(),
+        roles: match pool.workers.iter().any(|worker| worker.spec.role == Role::Prefill) {
+            true => demand::by_role(&demand::of(operator, &pool.name), pool),
+            false => Vec::new(),
+        },
     });
     let page = Page {
         router: &operator.name,
@@ -181,7 +193,11 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             applied_index: view.applied(),
             age_ms: view.age_ms(),
         },
-        findings: crate::operator::findings::to_json(operator),
+        findings: crate::operator::findings::for_console(operator),
+        slos: slos::in_force(&operator.cluster.live.queue(), &fleet),
+        changes: (changes::by_operators(operator).into_iter())
+            .take_while(|change| change.at_ms + CHARTS_MS > at_ms)
+            .collect(),
         pools: pools.collect(),
         models: pool_summaries::all(operator).iter().map(pool_summary_json).collect(),
         workers_total: fleet.workers().count(),

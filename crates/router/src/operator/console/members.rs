@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_checks::Fault;
 use cairn_net::security::AuthChannel;
 use cairn_proto::v1;
 use cairn_proto::v1::feed_client::FeedClient;
 use serde_json::{Value, json};
 
-use crate::operator::Operator;
+use crate::operator::{Operator, findings};
 
 /// Largest age of the list.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(2);
@@ -75,7 +76,13 @@ fn rows(members: &[v1::Member]) -> Value {
             "disk_alarm": (!member.disk_alarm.is_empty()).then_some(&member.disk_alarm),
         })
     };
-    json!({ "members": members.iter().map(row).collect::<Vec<_>>(), "error": null })
+    let has_leader = members.iter().any(|member| member.role == "leader");
+    let findings = members.iter().filter_map(|member| {
+        let fault = Fault::of_index_node(member.id, &member.role, member.term, &member.disk_alarm, has_leader)?;
+        let place = format!("Index node {} ({})", member.id, member.address);
+        Some(findings::json_of(&findings::error_of(fault, place)))
+    });
+    json!({ "members": members.iter().map(row).collect::<Value>(), "findings": findings.collect::<Value>(), "error": null })
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use cairn_routing::Targets;
 use super::list::{Findings, NOTE, WARNING};
 use crate::config::QueueConfig;
 use crate::fleet::Fleet;
+use crate::fleet::pool::Pool;
 use crate::operator::{Operator, demand};
 use crate::pipeline::track::targets::is_batch_class;
 use crate::pipeline::waiting_room::register::Tallies;
@@ -18,8 +19,8 @@ use crate::pipeline::waiting_room::register::Tallies;
 pub(super) struct Waits(Option<Tallies>);
 
 impl Waits {
-    pub(super) fn check(&mut self, operator: &Operator, fleet: &Fleet, pool: &str, findings: &mut Findings) {
-        let demand = demand::of(operator, pool);
+    pub(super) fn check(&mut self, operator: &Operator, fleet: &Fleet, pool: &Pool, findings: &mut Findings) {
+        let demand = demand::of(operator, &pool.name);
         let longest = Duration::from_micros(demand.longest_wait.0);
         if longest < NOTABLE_WAIT {
             return;
@@ -33,10 +34,10 @@ impl Waits {
         let tallies = self
             .0
             .get_or_insert_with(|| operator.waiting_room.register.tallies(&operator.routing));
-        let targets = fleet.targets_of(pool);
+        let targets = fleet.targets_of(&pool.name);
         // The demand's waits include the time before the queue, so these may be shorter.
         let notable = || {
-            let of_pool = tallies.iter().filter(|((group, _), _)| group.pool == pool);
+            let of_pool = tallies.iter().filter(|((group, _), _)| group.pool == pool.name);
             of_pool.filter(|(_, tally)| tally.longest >= NOTABLE_WAIT)
         };
         if notable().next().is_none() {
@@ -48,12 +49,10 @@ impl Waits {
             findings.add(NOTE, Check::Queue, problem, change);
             return;
         }
-        let change = match demand::engines(&demand) {
-            (engines, 0) => {
-                format!("nothing if this is a burst: the pool's {engines} engines are enough for its demand")
-            }
-            (engines, missing) => format!("add engines: the pool has {engines}, and its demand needs {missing} more"),
-        };
+        let change = demand::engines_to_add(&demand, pool).unwrap_or_else(|| {
+            let engines = demand.engines;
+            format!("nothing if this is a burst: the pool's {engines} engines are enough for its demand")
+        });
         findings.add(WARNING, Check::Queue, problem, &change);
     }
 }

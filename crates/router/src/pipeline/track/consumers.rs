@@ -65,6 +65,9 @@ impl Consumers {
     /// `description` is `None` unless a span or a log line is wanted.
     pub(super) fn finish(&self, request: &FinishedRequest<'_>, group: &Group, description: Option<&Description>) {
         count_traffic(request, group);
+        if let Some(tpot) = request.tpot().filter(|_| !group.is_batch()) {
+            self.history.add_tpot(tpot);
+        }
         self.count_prediction(request);
         if let Some(account) = &request.progress.account {
             count_savings(request, account, &self.metrics.savings);
