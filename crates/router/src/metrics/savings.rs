@@ -3,7 +3,7 @@
 
 pub(crate) mod computed;
 pub(crate) mod engines;
-mod heirs;
+pub(crate) mod heirs;
 pub(crate) mod minute;
 mod past;
 pub(crate) mod peers;

@@ -4,7 +4,7 @@
 //! the index's members are requested at most once per [`members::MAX_AGE`].
 
 mod assets;
-pub(crate) mod changes;
+mod changes;
 mod fleet_page;
 mod members;
 mod slos;

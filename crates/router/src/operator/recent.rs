@@ -1,6 +1,7 @@
 //! What a router remembers for operators: the latest events, and pages that were just made.
 
 mod events;
+mod slo_changes;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -11,13 +12,14 @@ use serde_json::Value;
 use crate::operator::findings::objectives::ObjectiveFaults;
 pub(crate) use crate::runtime::now_ms;
 pub(crate) use events::Events;
+pub(crate) use slo_changes::Entry;
 
 /// The memory of a router.
 #[derive(Default)]
 pub(crate) struct Recent {
     /// Changes of the fleet.
     pub events: Events,
-    pub slo_changes: parking_lot::Mutex<super::console::changes::SloChanges>,
+    pub slo_changes: parking_lot::Mutex<slo_changes::SloChanges>,
     /// All responses, the failed ones and the rejections for a deadline since the start, at each of the last seconds.
     pub responses: parking_lot::Mutex<std::collections::VecDeque<[u64; 3]>>,
     /// Why adapters couldn't be loaded again, by the engine's URL and the adapter's name, with the time of the attempt.

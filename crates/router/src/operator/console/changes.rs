@@ -1,47 +1,12 @@
 //! What the console shows besides the events of workers: changes of the settings, and the index's history.
 
 use cairn_index::{Change, Event, EventKind, History};
-use serde::Serialize;
 
 use crate::operator::Operator;
+use crate::operator::recent::Entry;
 
-/// Maximum number of entries of each source.
+/// Maximum number of entries of each of the index's lists.
 const LATEST_MAX: usize = 200;
-
-/// One entry of the view *Events*, or one mark in the charts.
-#[derive(Clone, Serialize)]
-pub(crate) struct Entry {
-    pub at_ms: u64,
-    kind: &'static str,
-    pool: String,
-    detail: String,
-}
-
-/// The SLOs that this router has had.
-#[derive(Default)]
-pub(crate) struct SloChanges {
-    last: Option<Vec<String>>,
-    changes: std::collections::VecDeque<Entry>,
-}
-
-impl SloChanges {
-    pub(super) fn observe(&mut self, at_ms: u64, slos: Vec<String>) {
-        if self.last.as_ref().is_some_and(|last| *last != slos) {
-            self.changes.truncate(LATEST_MAX - 1);
-            self.changes.push_front(Entry {
-                at_ms,
-                kind: "slos_changed",
-                pool: String::new(),
-                detail: if slos.is_empty() {
-                    "no SLOs".into()
-                } else {
-                    slos.join("; ")
-                },
-            });
-        }
-        self.last = Some(slos);
-    }
-}
 
 /// The changes that operators have made, in the index or to this router's SLOs. The newest comes first.
 pub(super) fn by_operators(operator: &Operator) -> Vec<Entry> {

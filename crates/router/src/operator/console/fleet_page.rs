@@ -36,7 +36,7 @@ struct Page<'a> {
     /// The SLOs in force, as texts.
     slos: Vec<String>,
     /// The operators' changes that the charts can show.
-    changes: Vec<changes::Entry>,
+    changes: Vec<crate::operator::recent::Entry>,
     pools: Vec<PoolRow<'a>>,
     /// The summary of each pool, with this router's requests.
     models: Vec<serde_json::Value>,
