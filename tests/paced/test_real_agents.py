@@ -30,7 +30,7 @@ def blocks(title, url="", model=MODEL):
     """The code blocks of a section."""
     section = PAGE.split(f"\n## {title}\n")[1].split("\n## ")[0]
     section = section.replace("http://127.0.0.1:8080", url).replace("my-model", model)
-    return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    return re.findall(r"```\w[^\n]*\n(.*?)```", section, re.DOTALL)
 
 
 @pytest.fixture(scope="module", autouse=True)
