@@ -27,6 +27,7 @@ IMITATED = {
 # These restrict nothing, or only what a user without privileges can't do anyway.
 WITHOUT_EFFECT = {
     *("Type", "Restart", "RestartSec", "TimeoutStopSec", "LimitNOFILE", "CPUWeight", "CapabilityBoundingSet", "PrivateDevices"),
+    "LogRateLimitIntervalSec",
     *("ProtectClock", "ProtectControlGroups", "ProtectHostname", "ProtectKernelLogs", "ProtectKernelModules", "ProtectKernelTunables"),
 }
 OPEN_TREE, MOVE_MOUNT, MOUNT_SETATTR, HERE, CLONE, RECURSIVE, FROM_HANDLE, READ_ONLY = 428, 429, 442, -100, 1, 0x8000, 4, 1

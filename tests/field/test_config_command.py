@@ -285,15 +285,15 @@ def test_routers_follow_the_cluster_without_its_token(folder):
 
 def test_added_router_gets_the_sections_and_files_of_others(following_files):
     hosts = following_files / "hosts"
-    edit(hosts / "a/router.toml", "tenants_file", "access_log = true\ntenants_file")
+    edit(hosts / "a/router.toml", "tenants_file", "tokenize_budget_ms = 900\ntenants_file")
     edit(hosts / "b/router.toml", "/models/chat", "/mnt/chat")
     edit(hosts / "b/support.key", "5a" * 16, "5a" * 16 + "\r\n")
     config(following_files, "add-monitoring")
     done = attempt(following_files, "add-host c --roles router")
-    assert done.returncode == 0 and "only on the hosts" in done.stderr and "also sets access_log;" in done.stderr, done.stderr
+    assert done.returncode == 0 and "only on the hosts" in done.stderr and "also sets tokenize_budget_ms;" in done.stderr, done.stderr
 
     added, model = files(hosts / "c"), tomllib.loads((hosts / "a/router.toml").read_text())
-    assert tomllib.loads(added["router.toml"]) | {"access_log": True} == model
+    assert tomllib.loads(added["router.toml"]) | {"tokenize_budget_ms": 900} == model
     assert NAMED.items() <= added.items()
     config(following_files, "add-host d")
     assert NAMED.keys().isdisjoint(files(hosts / "d"))

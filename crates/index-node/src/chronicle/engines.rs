@@ -39,7 +39,7 @@ struct Pool {
 
 #[derive(Default)]
 struct Engine {
-    /// When its lease lapsed, and how many engines of the pool had a lease until then.
+    /// When its lease lapsed, and how many engines of the pool had a lease and no drain until then.
     lapse: Option<(u64, usize)>,
     is_draining: bool,
     /// When it was last seen with a drain.
@@ -81,7 +81,10 @@ impl Engines {
         }
         for (name, Pool { engines, untold, .. }) in &mut self.pools {
             let present = all.remove(name).unwrap_or_default();
-            let with_lease = engines.values().filter(|engine| engine.lapse.is_none()).count();
+            let with_lease = engines
+                .values()
+                .filter(|engine| engine.lapse.is_none() && !engine.is_draining)
+                .count();
             let mut tell = |url: &String, kind, before| {
                 // This change undoes an untold one.
                 if untold.remove(url).is_none() {
@@ -128,7 +131,8 @@ impl Engines {
             }
             pool.next_ms = now_ms + INTERVAL_MS;
 
-            let (untold, present) = (std::mem::take(&mut pool.untold), pool.engines.len());
+            let untold = std::mem::take(&mut pool.untold);
+            let present = pool.engines.values().filter(|engine| !engine.is_draining).count();
             for kind in [EventKind::EnginesLost, EventKind::EnginesLeft, EventKind::EnginesJoined] {
                 let of_kind = || untold.iter().filter(|(_, own)| own.kind == kind);
                 let urls = Vec::from_iter(of_kind().map(|(url, _)| url.as_str()));
@@ -200,6 +204,11 @@ mod tests {
     #[test]
     fn only_an_expired_lease_without_a_drain_is_a_loss() {
         for (what, steps, expected) in [
+            (
+                "beside a drain",
+                [(100, "uud"), (200, "usd"), (260, "u-d")],
+                (EnginesLost, 2),
+            ),
             ("killed", [(100, "uu"), (200, "us"), (260, "u-")], (EnginesLost, 2)),
             (
                 "drain undone after the stop",

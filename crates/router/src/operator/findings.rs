@@ -209,6 +209,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let events = operator.cluster.view().index().registry().events.clone();
     let engines_of = |name: &str| {
         let workers = fleet.pool(name).into_iter().flat_map(|pool| &pool.workers);
+        let workers = workers.filter(|worker| !worker.draining);
         BTreeSet::from_iter(workers.map(|worker| &worker.engine.url)).len()
     };
     lost_engines::check(events.iter(), engines_of, crate::runtime::now_ms(), &mut findings);

@@ -8,7 +8,7 @@ use cairn_index::{Event, EventKind};
 
 use super::list::{Findings, WARNING};
 
-/// `engines_of` counts a pool's present engines.
+/// `engines_of` counts a pool's engines that don't drain.
 pub(super) fn check<'a>(
     events: impl Iterator<Item = &'a Event>,
     engines_of: impl Fn(&str) -> usize,
