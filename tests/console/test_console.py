@@ -431,6 +431,6 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     expect(row(page, dead)).to_have_count(0, timeout=180_000)
     expect(row(page, urls[1])).to_contain_text(SERVES)
     light.open("#events")
-    expect(row(page, "Failing")).to_contain_text(dead)
+    expect(page.locator("tbody tr", has=page.get_by_text("Failing", exact=True))).to_contain_text(dead)
     expect(row(page, "Left")).to_contain_text(dead)
     light.check()
