@@ -16,7 +16,7 @@ pub(crate) enum Moment {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Period {
     pub since: Option<DateTime<Utc>>,
-    /// `None` for now.
+    /// `None` if the period ends at the present.
     pub until: Option<DateTime<Utc>>,
     now: DateTime<Utc>,
 }

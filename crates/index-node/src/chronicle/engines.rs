@@ -205,7 +205,7 @@ mod tests {
     fn only_an_expired_lease_without_a_drain_is_a_loss() {
         for (what, steps, expected) in [
             (
-                "beside a drain",
+                "during a drain",
                 [(100, "uud"), (200, "usd"), (260, "u-d")],
                 (EnginesLost, 2),
             ),
