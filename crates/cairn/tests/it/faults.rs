@@ -56,13 +56,23 @@ fn wait_for_equal_digests(cluster: &Cluster) -> Value {
     })
 }
 
-/// Waits until the index has the exact cache contents of every worker.
+/// The workers that `cairn status` lists; none if the command fails.
+fn workers(cluster: &Cluster) -> Vec<Value> {
+    let status = std::panic::catch_unwind(|| cluster.status()).unwrap_or_default();
+    status["workers"].as_array().cloned().unwrap_or_default()
+}
+
+/// Whether the index has the exact cache contents of every worker, and the workers for a failure's message.
+///
+/// `mispredicted` is a router's verdict on a worker that the index calls exact. It ends only with further hits on that worker.
+fn index_is_exact(cluster: &Cluster) -> (bool, Vec<Value>) {
+    let workers = workers(cluster);
+    let is_exact = |w: &Value| (w["exact"] == true || w["reason"] == "mispredicted") && w["lease_live"] == true;
+    (workers.len() == 4 && workers.iter().all(is_exact), workers)
+}
+
 fn wait_until_exact(cluster: &Cluster) {
-    eventually_blocking("every worker is exact", || {
-        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
-        let workers = status["workers"].as_array()?;
-        (workers.len() == 4 && workers.iter().all(|w| w["exact"] == true && w["lease_live"] == true)).then_some(())
-    });
+    eventually_blocking("every worker is exact", || index_is_exact(cluster));
 }
 
 /// For each shared prefix, the cached tokens that a router knows of on the best worker.
@@ -282,6 +292,7 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
         counted("cairn_agent_suspects_confirmed_total") || counted("cairn_agent_suspects_cut_total")
     });
     replace_cache_until_exact(&cluster, &engine);
+    send_hits_until_trusted(&cluster);
     wait_for_equal_digests(&cluster);
     cluster.stop();
 }
@@ -302,9 +313,20 @@ fn replace_cache_until_exact(cluster: &Cluster, engine: &str) {
             n += 1;
             send_long_prompt(engine, n);
         }
-        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
-        let workers = status["workers"].as_array()?;
-        (workers.len() == 4 && workers.iter().all(|w| w["exact"] == true)).then_some(())
+        index_is_exact(cluster)
+    });
+}
+
+/// Routers may have seen wrong hits before anybody knew of the loss. Sends hits to the only engine that isn't drained, until no
+/// router doubts its worker.
+fn send_hits_until_trusted(cluster: &Cluster) {
+    eventually_blocking("the worker's hits agree with the predictions", || {
+        for router in 0..2 {
+            (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&cluster.router(router), 3_000 + n));
+        }
+        let workers = workers(cluster);
+        let is_trusted = workers.iter().any(|w| w["draining"] == false && w["exact"] == true);
+        (is_trusted, workers)
     });
 }
 
