@@ -91,11 +91,22 @@ def test_cairn_beats_a_failing_router_and_then_serves_alone(today):
         report = Trial(today, routers[:1], trial, "--duration", "24s", "--html", str(html)).finish()
         assert report["saving"] == {"engines": 1, "gpus": 8, "monthly": 11_680}, report["conclusion"]
         assert "$11,680" in html.read_text() and f"on standby: {engines[2].url}" in html.read_text()
+        assert engines[0].completions() and not engines[2].completions()
+
+        # A stop returns the spare engine at once, also to the requests that have just arrived in Cairn's turn.
+        during_the_run = []
+
+        def after_the_stop(request):
+            if all(pool_of(router)["in_trial"] for router in routers):
+                during_the_run.append(request)
+            return engines[2].complete(request)
+
+        engines[2].routes["/v1/completions"] = after_the_stop
         for engine in engines[:2]:
             engine.routes["/v1/completions"] = lambda _: ERROR
         report = Trial(today, routers[:1], trial).finish(1)
     assert (report["verdict"], report["saving"], report["standby"]["duration_ms"]) == ("stopped", None, 86_400_000)
-    assert engines[0].completions() and not engines[2].completions()
+    assert not during_the_run
     assert not any(pool_of(router)["in_trial"] for router in routers)
 
 
