@@ -68,7 +68,8 @@ def test_ids_are_shared_by_routers_and_by_nothing_else(today):
 
 @pytest.mark.parametrize("block_size", [16, 512])
 def test_replay_reads_every_kind_of_prompt(today, block_size):
-    router = router_of(today, today.engine(), today.engine())
+    # A chat whose token ids are late is recorded by its content, which gives other block ids.
+    router = router_of(today, today.engine(), today.engine(), tokenize_budget_ms=1_000 * HANG_SECONDS)
     recorder = Recorder(today, [router, router], "--block-size", str(block_size))
     chat = {"model": "m", "messages": [{"role": "user", "content": "many words " * 600}], "max_tokens": 5, "stream": True}
     for _ in range(30):

@@ -33,7 +33,9 @@ def test_paths_and_pause(start, tmp_path):
     engine = start(Engine("engine", tmp_path, arguments=["--api-key", KEY])).wait()
     followed = f'\n[[engine]]\nurl = "{engine.url}"\napi_key_file = "{key_file}"\n'
     keys = f'{operators(tmp_path)}engine_api_key_file = "{key_file}"'
-    cluster = start(Cluster([engine], index=1, routers=1, agent_engines=[followed], router_extra=keys))
+    # A prompt whose token ids are late gets no prediction from the index.
+    settings = f"tokenize_budget_ms = 60000\n{keys}"
+    cluster = start(Cluster([engine], index=1, routers=1, agent_engines=[followed], router_extra=settings))
     router, events = cluster.wait().router_urls[0], start(Events(cluster))
     headers = {"authorization": f"Bearer {KEY}", "x-cairn-debug": "1"}
     hits = "vllm:prefix_cache_hits_total"
