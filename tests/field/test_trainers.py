@@ -234,7 +234,8 @@ def test_long_answers_keep_their_usage_and_their_abort(today, is_streamed):
 
 def test_paused_engine_still_detokenizes(today):
     engine = MockEngine()
-    router = today.router([engine], training=ON, queue={"wait_for_pause_ms": 500})
+    # A request that arrives after the pause's limit waits as for a pool without engines.
+    router = today.router([engine], training=ON, queue={"wait_for_pause_ms": 500, "wait_for_engine_ms": 500})
     engine.routes["/detokenize"] = lambda _: Reply(200, {"prompt": "a"})
     engine.routes["/is_paused"] = lambda _: Reply(200, {"is_paused": True})
     today.eventually("the router notices", 10, lambda: not router.reaches([engine]))
