@@ -194,6 +194,31 @@ def test_name_costs_nothing_in_pass_through(today):
         assert other.completions()[-1].body == json.dumps(body).encode()
 
 
+@pytest.mark.parametrize(("fault", "section"), [("sick", {}), ("sick", {"revision": "v1"}), ("down", {"pool": "m", "revision": "v1"})])
+def test_failing_engine_costs_nothing_in_pass_through(today, fault, section):
+    engines, other = [CachingEngine() for _ in range(3)], OtherRouter(lambda _: Reply(200, {"choices": []}))
+    engines[2].routes["/health"], engines[2].is_down = lambda _: Reply(503), fault == "down"
+    settings = {"engine": [{"url": engine.url, **section} for engine in engines], "policy": "pass-through", "pass_through_url": other.url}
+    router = today.router([], **settings)
+    wait_until("the router has found the fault", lambda: router.reaches(engines[:2]) and "health_check" in checks(router))
+    wait_until("hosted models are served", lambda: router.complete(BODY | {"model": "hosted"}).status == 200)
+    assert router.complete(BODY).status == 200
+    assert other.completions()[-1].body == json.dumps(BODY).encode()
+
+    router = today.router([], tenant=tenants(today.folder), **settings)
+    wait_until("tenants are served", lambda: router.complete(BODY, key_of("a")).status == 200)
+
+
+@pytest.mark.parametrize("hides_settings", [False, True])
+def test_failing_engine_that_may_have_a_store_keeps_its_salt_in_pass_through(today, hides_settings):
+    engines, other = [CachingEngine(), CachingEngine("vllm", {})], OtherRouter(lambda _: Reply(200, {"choices": []}))
+    engines[1].routes |= dict.fromkeys(["/health"] + ["/metrics"] * hides_settings, lambda _: Reply(503))
+    router = today.router(engines, wait=False, policy="pass-through", pass_through_url=other.url)
+    wait_until("the router names the cause", lambda: ("salt_ignored" if hides_settings else "weights_unnamed") in checks(router))
+    assert router.complete(BODY).status == 200
+    assert other.completions()[-1].json()["cache_salt"]
+
+
 def test_events_without_salts_still_give_hits(today):
     ports = Port(), Port()
     sockets = {"endpoint": f"tcp://{ports[0]}", "replay_endpoint": f"tcp://{ports[1]}"}
@@ -231,14 +256,40 @@ def test_reloaded_adapter_starts_cold_on_all_routers(today, in_place):
     wait_until("the path is served again", lambda: client.post(routers[0].url + UNSALTED, BODY | {"model": "x"}).status == 200)
 
 
-def test_router_without_a_memory_starts_adapters_cold(today):
+@pytest.mark.parametrize(("has_index", "has_new_folder"), [(False, False), (True, False), (True, True)])
+def test_router_without_a_memory_starts_adapters_cold(today, has_index, has_new_folder):
     engine = CachingEngine(files={"/x": "new"})
     engine.adapters["x"] = "/x", "old"
     for expected in ("old", "new"):
-        router = start(today, [engine], has_agent=False)
+        # An index that has just heard the earlier router may still pass its notes on.
+        settings = {"index": [f"http://{today.index()}"]} if has_index else {}
+        settings |= {"data_dir": str(today.folder / expected)} if has_new_folder else {}
+        router = start(today, [engine], has_agent=False, **settings)
         assert use(router, [engine], model="x").used.adapter == expected
         assert load(router, load_inplace=True) == 200
         router.role.stop()
+
+
+def test_adapter_keeps_its_hits_across_routers_while_any_router_remembers(today, released):
+    engine, index = CachingEngine(), today.index()
+    engine.adapters["x"] = "/x", "old"
+    today.agent(index, [{"url": engine.url, **OFF}])
+
+    def salt(router):
+        return use(router, [engine], model="x").salt
+
+    first = today.router_of(index, [engine])
+    common, folder = salt(first), str(today.folder / "second")
+    second = today.router_of(index, [engine], data_dir=folder)
+    wait_until("the routers agree", lambda: salt(second) == common)
+    assert salt(first) == common is not None
+    first.role.stop()
+    second.role.stop()
+    assert salt(today.router([engine], data_dir=folder)) == common
+
+    third = today.router_of(index, [engine])
+    assert salt(released.router_of(index, [engine])) is None
+    wait_until("both releases agree", lambda: salt(third) is None)
 
 
 def test_engine_that_missed_a_reload_gets_it_before_any_request(today):
@@ -288,6 +339,41 @@ def test_rollout_of_an_adapter_serves_its_later_version(today, by_restart):
 
     engines[1].restart([router], adapters={"x": ("/x/9", "old")})
     assert {use(router, engines, model="x").used.adapter for _ in range(6)} == {"new"}
+
+
+@pytest.mark.parametrize("restarts_router", [False, True])
+def test_replaced_adapter_returns_only_by_a_load(today, restarts_router):
+    old, new = {"x": ("/v1", "old")}, {"x": ("/v2", "new")}
+    engines = [CachingEngine() for _ in range(3)]
+    for engine in engines:
+        engine.adapters = old
+    settings = {"has_agent": False, "policy": "round-robin", "data_dir": str(today.folder / "router")}
+    router = start(today, engines, **settings)
+
+    def versions():
+        return {use(router, engines, model="x").used.adapter for _ in range(6)}
+
+    for engine in engines:
+        engine.adapters, engine.seen = new, []
+    wait_until("the router has read all", lambda: all(sum(sent.path == "/v1/models" for sent in each.seen) > 1 for each in engines))
+    if restarts_router:
+        router.role.stop()
+        router = start(today, engines, **settings)
+    engines[0].restart([router], adapters=old)
+    assert versions() == {"new"}
+
+    engines[1].adapters = old
+    wait_until("the rollback holds", lambda: versions() == {"old"})
+
+
+def test_rolling_update_of_an_adapter_can_be_rolled_back(today):
+    engines = [CachingEngine() for _ in range(2)]
+    for engine in engines:
+        engine.adapters["x"] = "/v1", "v1"
+    router = start(today, engines, has_agent=False, policy="round-robin")
+    for at, version in (0, "v2"), (1, "v2"), (0, "v1"):
+        engines[at].restart([router], adapters={"x": (f"/{version}", version)})
+        assert {use(router, engines, model="x").used.adapter for _ in range(4)} == {version}
 
 
 def test_router_that_starts_in_a_rollout_serves_one_version(today):
@@ -395,3 +481,39 @@ def test_only_tenant_of_a_server_continues_its_responses(today, models_of_b, exp
     router = today.router([server, MockEngine("other")], tenant=sections, pool=[{"name": "m", "ignored_salt": "accept"}])
     continued = client.post(router.url + RESPONSES, {"model": "m", "input": "a", "previous_response_id": "resp_1"}, key_of("a"))
     assert code(continued) == expected
+
+
+def server_with_own_ids():
+    server = CachingEngine()
+    server.routes[RESPONSES] = lambda _: Reply(200, {"id": "resp_1", "object": "response", "status": "completed", "output": []})
+    return server
+
+
+def respond(router, tenant, model="m", **members):
+    return code(client.post(router.url + RESPONSES, {"model": model, "input": "a", **members}, key_of(tenant)))
+
+
+@pytest.mark.parametrize("adapter_of_a", ["xa", "unloaded"])
+def test_tenants_of_other_adapters_share_a_servers_responses(today, adapter_of_a):
+    server = server_with_own_ids()
+    server.adapters = {"xa": ("/a", "a"), "xb": ("/b", "b")}
+    a, b, _ = tenants(today.folder)
+    router = today.router([server], tenant=[a | {"models": [adapter_of_a]}, b | {"models": ["xb"]}])
+    assert respond(router, "b", "xb") == 200
+    assert respond(router, "b", "xb", previous_response_id="resp_1") == "response_not_found"
+
+
+@pytest.mark.parametrize("passes_through", [False, True])
+def test_next_tenant_continues_no_response_of_the_last(today, passes_through):
+    server, file = server_with_own_ids(), today.folder / "tenants.toml"
+    a, b, _ = tenants(today.folder)
+    file.write_text(toml({"tenant": [a]}))
+    settings = {"policy": "pass-through", "pass_through_url": OtherRouter(server.routes[RESPONSES]).url} if passes_through else {}
+    router = today.router([server], tenants_file=str(file), **settings)
+    assert [respond(router, "a"), respond(router, "a", previous_response_id="resp_1")] == [200] * 2
+
+    file.write_text(toml({"tenant": [b]}))
+    wait_until("the next tenant is served", lambda: respond(router, "b") == 200)
+    assert respond(router, "b", previous_response_id="resp_1") == "response_not_found"
+    server.restart([router])
+    assert respond(router, "b", previous_response_id="resp_1") == ("response_not_found" if passes_through else 200)

@@ -67,6 +67,27 @@ def test_pattern_takes_no_request_that_passes_through(today):
     assert ask(gone, "claude-hosted").status != 200 and not models_seen(engine)
 
 
+def test_name_that_a_pattern_has_taken_never_reaches_the_other_router(today):
+    engine, other = MockEngine(), OtherRouter(lambda _: Reply(200, {"choices": []}))
+    a, b, _ = tenants(today.folder)
+    pools, limited = [{"name": "m", "aliases": ["claude-*"]}], [a | {"models": ["m"]}, b]
+    router = today.router([engine], pool=pools, tenant=limited, policy="pass-through", pass_through_url=other.url)
+    assert [ask(router, name, key_of("a")).status for name in ("m", "claude-hosted")] == [200] * 2
+    assert (models_seen(other), models_seen(engine)) == ({"m"}, {"m"})
+
+
+def test_pattern_needs_the_other_routers_approval_for_its_model(today):
+    def respond(request):
+        return Reply(200, {"choices": []}) if request.headers.get("authorization") == key_of("a")["authorization"] else Reply(401)
+
+    engine, other = MockEngine(), OtherRouter(respond)
+    pools = [{"name": "m", "aliases": ["claude-*"], "policy": "pass-through", "pass_through_url": other.url}]
+    router = today.router([engine, MockEngine("second")], pool=pools)
+    assert ask(router, "claude-hosted", key_of("b")).status == 403 and not models_seen(engine)
+    assert ask(router, "claude-hosted", key_of("a")).status == 200
+    assert (models_seen(other), models_seen(engine)) == ({"m"}, {"m"})
+
+
 @pytest.mark.parametrize("header", ["x-claude-code-session-id", "session-id", "x-session-id"])
 def test_session_is_logged_as_a_hash_and_found_by_its_id(today, header):
     router, session = today.router([MockEngine()], access_log=True), "ann@example.org & <b>"

@@ -4,6 +4,7 @@
 //! A fleet is immutable, so that requests need no lock. The fleet is rebuilt when the registry, an engine's health or
 //! an engine's models change.
 
+mod adapter_history;
 pub(crate) mod adapter_versions;
 pub(crate) mod alias_patterns;
 pub(crate) mod chat_rules;

@@ -1,10 +1,12 @@
 //! Keeps one version of each adapter in use: the latest that can serve a request.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use cairn_index::Role;
 use cairn_proto::v1::KeptAdapter;
 
+use super::adapter_history::{AdapterHistory, PathRecord};
 use super::engines::{Engine, Loaded};
 use super::pool::{AdapterLoad, Pool, Worker};
 
@@ -31,11 +33,26 @@ impl Holders {
         self.has_decode |= role != Role::Prefill;
     }
 
-    /// The greatest gets the requests. An old engine that restarts with the old version doesn't make that version the later one.
-    fn rank(&self) -> (bool, u64) {
-        let came_ms = self.loaded_ms.max(self.listed_ms.unwrap_or(0));
-        (self.has_prefill && self.has_decode, came_ms)
+    fn shown(&self) -> PathRecord {
+        PathRecord {
+            listed_ms: self.listed_ms.unwrap_or(0),
+            loaded_ms: self.loaded_ms,
+        }
     }
+}
+
+/// The path that gets an adapter's requests. A load into a running engine replaces all earlier paths, also if an engine then starts
+/// with one of them. Among the others, the latest to appear wins, as in a rolling update or its rollback.
+fn choose(paths: &BTreeMap<String, Holders>, remember: impl Fn(&str, PathRecord) -> PathRecord) -> Option<&String> {
+    let records = Vec::from_iter(paths.iter().map(|(path, holders)| remember(path, holders.shown())));
+    let last_load_ms = records.iter().map(|record| record.loaded_ms).max()?;
+    // A router that has found two versions at its start takes the path that sorts last, as all such routers do.
+    let ((path, _), _) = paths.iter().zip(records).max_by_key(|((_, holders), record)| {
+        let can_serve = holders.has_prefill && holders.has_decode;
+        let is_replaced = record.came_ms() < last_load_ms;
+        (can_serve, !is_replaced, holders.shown().came_ms())
+    })?;
+    Some(path)
 }
 
 /// Finds the version of each adapter that gets requests, and keeps them from the workers with another one.
@@ -57,15 +74,14 @@ pub(super) fn settle(pool: &mut Pool, kept: &Kept) {
     }
 
     for (name, paths) in versions {
+        let chosen = choose(&paths, |path, shown| kept.history.note(&pool.name, &name, path, shown));
         let version = pool.adapter_versions.entry(name).or_default();
+        version.path = chosen.cloned().unwrap_or_default();
         version.has_others = paths.len() > 1;
         version.load = (kept.unknown_before_ms).map(|at_ms| AdapterLoad {
             at_ms,
             is_reload: false,
         });
-        // A router that has found both versions at its start takes the path that sorts last, as all such routers do.
-        let chosen = paths.into_iter().max_by_key(|(_, holders)| holders.rank());
-        version.path = chosen.map(|(path, _)| path).unwrap_or_default();
     }
     for (name, call) in kept.calls.get(&pool.name).into_iter().flatten() {
         pool.adapter_versions.entry(name.clone()).or_default().load = Some(call.load);
@@ -102,9 +118,9 @@ struct Call {
 #[derive(Default)]
 pub(crate) struct Kept {
     calls: HashMap<String, HashMap<String, Call>>,
-    /// The start of a router that can't know the calls of its earlier runs, in ms since the Unix epoch. Any adapter may have been
-    /// loaded again until then.
-    pub unknown_before_ms: Option<u64>,
+    /// No router knows the calls before this time, in ms since the Unix epoch. Any adapter may have been loaded again until then.
+    pub(super) unknown_before_ms: Option<u64>,
+    pub(super) history: Arc<AdapterHistory>,
 }
 
 impl Kept {

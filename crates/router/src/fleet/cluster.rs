@@ -51,8 +51,6 @@ pub(crate) struct Cluster {
     pub name_searches: NameSearches,
     pub peer_links: Arc<PeerLinks>,
     reading: Fresh<()>,
-    /// In ms since the Unix epoch.
-    started_ms: u64,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
     /// Notified when the fleet has to be rebuilt.
@@ -64,7 +62,7 @@ impl Cluster {
     pub(crate) fn new(live: Arc<Live>, keys: EngineKeys) -> Self {
         let config = &live.host;
         let changed = Arc::new(Notify::new());
-        let memory = Memory::new(Arc::clone(&changed));
+        let memory = Memory::new(Arc::clone(&changed), config, crate::runtime::now_ms());
         Self {
             view: Arc::new(View::new(!config.index.is_empty(), Arc::clone(&changed))),
             engines: Arc::new(Engines::new(keys, Arc::clone(&memory.last_tenants))),
@@ -78,7 +76,6 @@ impl Cluster {
             name_searches: NameSearches::default(),
             peer_links: Arc::default(),
             reading: Fresh::default(),
-            started_ms: crate::runtime::now_ms(),
             has_started: std::sync::OnceLock::new(),
             changed,
             live,
@@ -103,10 +100,15 @@ impl Cluster {
     /// Builds a new fleet, and forgets engines that have left. Returns the fleet and the added engines. Requests use
     /// the fleet after [`Cluster::set_fleet`].
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
-        let (began, mut kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
-        kept.unknown_before_ms = (config.data_dir.is_empty() && config.index.is_empty()).then_some(self.started_ms);
+        let began = Instant::now();
+        // The time is read before the calls, which arrive before it.
+        let unknown_before_ms = self.memory.unknown_before_ms();
+        let mut kept = Kept::of(&self.memory.adapters());
+        kept.unknown_before_ms = unknown_before_ms;
+        kept.history = Arc::clone(&self.memory.adapter_history);
         let has_experts = |pool: &str| self.experts.of(pool);
         let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines, has_experts);
+        kept.history.trim();
         self.experts.retain(|pool| fleet.pool(pool).is_some());
         (fleet.built, fleet.is_training) = (Some(began), config.training.enabled);
         fleet.remember(&self.memory);

@@ -127,6 +127,7 @@ pub(crate) struct Engine {
     reported_max_len: AtomicU32,
     agent_counts_tokens: AtomicBool,
     failed_checks: AtomicU32,
+    has_passed: AtomicBool,
     pub pause: Pause,
     /// Whether KV blocks move between this engine and others, or a store. The weights are then read with each check.
     pub exchanges_kv: AtomicBool,
@@ -236,6 +237,7 @@ impl Engine {
             key,
             health: AtomicU8::new(Health::Unknown as u8),
             failed_checks: AtomicU32::new(0),
+            has_passed: AtomicBool::new(false),
             pause: Pause::default(),
             exchanges_kv: AtomicBool::new(false),
             unread_settings: Mutex::new(None),
@@ -320,6 +322,11 @@ impl Engine {
             *self.failure.lock(),
             Some(CheckFailure::Down(_) | CheckFailure::Frozen(_))
         )
+    }
+
+    /// Whether the engine has passed any check of this router.
+    pub(super) fn has_passed(&self) -> bool {
+        self.has_passed.load(Ordering::Relaxed)
     }
 
     /// Whether the engine's health checks time out.
@@ -625,6 +632,7 @@ impl Engine {
         match result {
             Ok(()) => {
                 self.failed_checks.store(0, Ordering::Relaxed);
+                self.has_passed.store(true, Ordering::Relaxed);
                 *self.failure.lock() = None;
                 self.health.store(Health::Healthy as u8, Ordering::Release);
             }
@@ -644,6 +652,7 @@ impl Engine {
                         self.run
                             .has_ended(now_ms, !self.is_down() || failed_checks == FAILED_CHECKS_MAX);
                         self.last_tenants.clear(self.tag, now_ms);
+                        self.last_tenants.clear_authors(self.tag, now_ms);
                     }
                     *self.failure.lock() = Some(failure);
                     self.health.store(Health::Unhealthy as u8, Ordering::Release);

@@ -140,6 +140,7 @@ async fn check_server(
         let run_due = may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS));
         let sizes_due = passed && times.is_training && round.is_multiple_of(MODELS_EVERY_CHECKS);
         let settings_due = run_due || sizes_due || (passed && reread.is_due(round) && engine.awaits_settings());
+        let settings_due = settings_due || result.as_ref().is_err_and(|failure| can_tell_caches(engine, failure));
         let changes = tokio::join!(async { run_due && read_fingerprint(engine, upstream).await }, async {
             settings_due && read_settings(engine, upstream, times.is_training).await
         },);
@@ -176,6 +177,14 @@ async fn check_server(
         }
         let _ = tokio::time::timeout(pause, engine.wait_for_recheck()).await;
     }
+}
+
+/// Whether an engine that fails its checks responds all the same, and its caches are still unknown. Another router may use it, so that
+/// doubt would cost the whole pool its hits.
+fn can_tell_caches(engine: &Engine, failure: &CheckFailure) -> bool {
+    let responds = matches!(failure, CheckFailure::Status(_) | CheckFailure::Unready(_)) && engine.served().is_some();
+    let is_unknown = engine.settings().is_none() || engine.why_settings_lack().is_some();
+    responds && is_unknown && !engine.is_registered()
 }
 
 /// Reads the counters of a paused engine. vLLM reports a graceful pause at once, and goes on with its running requests.

@@ -1,4 +1,5 @@
 //! The tenant whose prompts each engine has cached without a salt. Another tenant could find these until the engine restarts.
+//! The same holds for its stored responses without an owner, so further records name their author.
 //!
 //! Routers exchange these records, and each router writes them to its data directory.
 
@@ -14,6 +15,10 @@ use xxhash_rust::xxh3::xxh3_64;
 const RECORDS_MAX: usize = 4_096;
 /// The name in a record that is cleared.
 const NOBODY: u64 = 0;
+/// The name in a record of several authors.
+const SEVERAL: u64 = u64::MAX;
+/// Takes the place of an engine's tag for all servers behind other routers.
+pub(crate) const BEHIND_OTHER_ROUTERS: u64 = 0;
 
 /// A tenant's use of a model.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,7 +39,18 @@ impl TenantUse {
     }
 }
 
-/// The records by the engine's tag and the model. The id of a store takes the place of its engines' tags.
+/// A tenant that stores responses. A server keeps those of all its models and adapters in one place.
+#[derive(Clone, Copy)]
+pub(crate) struct Author(TenantUse);
+
+impl Author {
+    pub(crate) fn new(tenant: &str, salt: &str) -> Self {
+        Self(TenantUse::new(tenant, salt, "", ""))
+    }
+}
+
+/// The records by the engine's tag and the model. The id of a store takes the place of its engines' tags. Authors are under the
+/// inverted tag, because the consent to share a cache doesn't clear them.
 #[derive(Default)]
 pub(crate) struct LastTenants {
     records: RwLock<BTreeMap<(u64, u64), LastTenant>>,
@@ -86,6 +102,31 @@ impl LastTenants {
         if !ended.is_empty() {
             self.merge(ended);
         }
+    }
+
+    /// Whether the engine may have the stored responses of another tenant.
+    pub(crate) fn has_other_author(&self, engine: u64, Author(own): Author) -> bool {
+        self.has_other(!engine, own)
+    }
+
+    /// Records that the engine may store a tenant's response. The responses of earlier authors stay there.
+    pub(crate) fn note_author(&self, engine: u64, Author(own): Author, now_ms: u64) {
+        let several = TenantUse {
+            name: SEVERAL,
+            secret: SEVERAL,
+            ..own
+        };
+        let last = self.records.read().get(&(!engine, own.model)).copied();
+        if self.has_other(!engine, own) {
+            self.note(!engine, several, now_ms);
+        } else if last.is_none_or(|last| last.name != own.name) {
+            self.note(!engine, own, now_ms);
+        }
+    }
+
+    /// Records that the engine has lost its stored responses.
+    pub(super) fn clear_authors(&self, engine: u64, now_ms: u64) {
+        self.clear(!engine, now_ms);
     }
 
     pub(crate) fn all(&self) -> Vec<LastTenant> {
@@ -142,6 +183,22 @@ mod tests {
         one.merge(other.all());
         let next = TenantUse::new("b", "of b", "m", "");
         assert!(!one.has_other(1, next) && !other.has_other(1, next));
+    }
+
+    #[test]
+    fn second_author_hides_the_responses_from_both() {
+        let all = LastTenants::default();
+        let authors = ["a", "b"].map(|name| Author::new(name, name));
+        let are_hidden = || authors.map(|author| all.has_other_author(1, author));
+        all.note_author(1, authors[0], 1);
+        all.clear(1, 2);
+        assert_eq!(are_hidden(), [false, true]);
+        for author in authors.into_iter().rev() {
+            all.note_author(1, author, 3);
+            assert_eq!(are_hidden(), [true, true]);
+        }
+        all.clear_authors(1, 4);
+        assert_eq!(are_hidden(), [false, false]);
     }
 
     #[test]

@@ -99,7 +99,8 @@ impl LoadSync {
     }
 
     /// Tells the index and the other routers this router's findings and adapters.
-    pub(crate) fn send_notes(&self, notes: v1::RouterNotes) {
+    pub(crate) fn send_notes(&self, mut notes: v1::RouterNotes) {
+        self.cluster.memory.complete_notes(&mut notes.adapters);
         *self.notes.lock() = Some(notes);
         self.frame_wanted.notify_one();
     }
@@ -249,7 +250,7 @@ impl LoadSink for LoadSync {
                         .heard(&frame.router, url, std::time::Instant::now());
                     if let Some(notes) = frame.notes.take() {
                         self.cluster.memory.last_tenants.merge(notes.last_tenants);
-                        if self.cluster.memory.merge(notes.adapters) {
+                        if self.cluster.memory.merge_notes(notes.adapters) {
                             self.cluster.rebuild();
                         }
                     }

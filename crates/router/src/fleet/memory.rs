@@ -1,7 +1,7 @@
 //! State that a router keeps while engines are unavailable: the names of models and adapters, the adapters that
-//! operators have loaded, and the [engines' last tenants](super::last_tenants).
+//! operators have loaded, their [paths](super::adapter_history), and the [engines' last tenants](super::last_tenants).
 //!
-//! Routers exchange the adapters, and each router writes everything to its data directory. A retired name is kept like an
+//! Routers exchange the loaded adapters, and each router writes everything to its data directory. A retired name is kept like an
 //! unloaded adapter, so that the other routers learn of it in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::adapter_history::AdapterHistory;
 use super::last_tenants::LastTenants;
+use crate::config::Config;
 
 /// Name of the file in the data directory.
 const FILE: &str = "memory.json";
@@ -46,12 +48,20 @@ struct Stored {
     /// The fields of each [`LastTenant`], in their order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     last_tenants: Vec<[u64; 5]>,
+    /// See [`AdapterHistory::rows`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    adapter_paths: Vec<[u64; 3]>,
+    /// See [`Memory::unknown_before_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unknown_before_ms: Option<u64>,
 }
 
 /// The memory of one router.
 #[derive(Default)]
 pub(crate) struct Memory {
     pub last_tenants: Arc<LastTenants>,
+    pub(super) adapter_history: Arc<AdapterHistory>,
+    has_index: bool,
     stored: Mutex<Stored>,
     /// The file's path and contents.
     file: Mutex<Option<(PathBuf, Stored)>>,
@@ -61,8 +71,13 @@ pub(crate) struct Memory {
 
 impl Memory {
     /// `changed` is notified when something new has to be saved.
-    pub(super) fn new(changed: Arc<Notify>) -> Self {
+    pub(super) fn new(changed: Arc<Notify>, config: &Config, now_ms: u64) -> Self {
         Self {
+            has_index: !config.index.is_empty(),
+            stored: Mutex::new(Stored {
+                unknown_before_ms: Some(now_ms),
+                ..Stored::default()
+            }),
             last_tenants: Arc::new(LastTenants::new(changed)),
             ..Self::default()
         }
@@ -75,8 +90,16 @@ impl Memory {
         }
         let path = Path::new(data_dir).join(FILE);
         match read(&path) {
-            Ok(stored) => {
+            Ok(None) => {
+                // Routers without an index couldn't agree on the time, and would never share an adapter's blocks.
+                if !self.has_index {
+                    self.stored.lock().unknown_before_ms = None;
+                }
+                *self.file.lock() = Some((path, Stored::default()));
+            }
+            Ok(Some(stored)) => {
                 self.stored.lock().clone_from(&stored);
+                self.adapter_history.restore(&stored.adapter_paths);
                 let rows = stored.last_tenants.iter();
                 self.last_tenants
                     .merge(rows.map(|&[engine, model, name, secret, at_ms]| LastTenant {
@@ -102,6 +125,7 @@ impl Memory {
         let records = self.last_tenants.all().into_iter();
         let rows = records.map(|last| [last.engine, last.model, last.name, last.secret, last.at_ms]);
         self.stored.lock().last_tenants = rows.collect();
+        self.stored.lock().adapter_paths = self.adapter_history.rows();
 
         let mut file = self.file.lock();
         let Some((path, saved)) = file.as_mut().filter(|(_, saved)| *saved != *self.stored.lock()) else {
@@ -229,6 +253,38 @@ impl Memory {
         self.merge(vec![adapter])
     }
 
+    /// The time before which the operators' calls are unknown, in ms since the Unix epoch: the start of the first router whose memory
+    /// has reached this one. `None` if no call counts as lost.
+    pub(super) fn unknown_before_ms(&self) -> Option<u64> {
+        self.stored.lock().unknown_before_ms
+    }
+
+    /// Tells other routers [`Memory::unknown_before_ms`], as a reload without a pool and a name.
+    pub(super) fn complete_notes(&self, adapters: &mut Vec<KeptAdapter>) {
+        adapters.extend(self.unknown_before_ms().map(|at_ms| KeptAdapter {
+            at_ms,
+            is_reload: true,
+            ..KeptAdapter::default()
+        }));
+    }
+
+    /// Takes over the calls that another router knows, and so its time if that is earlier. Returns whether anything has changed.
+    ///
+    /// Release 0.11.0 passes the time on without `is_reload`. It has no such time, and salts no adapter by it.
+    pub(super) fn merge_notes(&self, mut adapters: Vec<KeptAdapter>) -> bool {
+        let times = adapters.extract_if(.., |entry| entry.pool.is_empty() && entry.name.is_empty());
+        let others_ms = times.filter(|entry| entry.is_reload).map(|entry| entry.at_ms).min();
+        // The calls come first, so that no fleet has the earlier time without them.
+        let has_calls = self.merge(adapters);
+
+        let own_ms = &mut self.stored.lock().unknown_before_ms;
+        let is_earlier = others_ms < *own_ms;
+        if is_earlier {
+            *own_ms = others_ms;
+        }
+        has_calls || is_earlier
+    }
+
     /// Takes over the entries that are later than the known entries. Returns whether there were any.
     pub(crate) fn merge(&self, adapters: Vec<KeptAdapter>) -> bool {
         let mut stored = self.stored.lock();
@@ -276,15 +332,16 @@ impl Stored {
     }
 }
 
-fn read(path: &Path) -> Result<Stored, String> {
+/// `None` if there is no file.
+fn read(path: &Path) -> Result<Option<Stored>, String> {
     let file = match std::fs::File::open(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Stored::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(|error| error.to_string())?,
     };
     let bounded = std::io::BufReader::new(std::io::Read::take(file, 16 << 20));
     let stored: Stored = serde_json::from_reader(bounded).map_err(|error| error.to_string())?;
     match stored.version {
-        VERSION => Ok(stored),
+        VERSION => Ok(Some(stored)),
         other => Err(format!("it has version {other}, which a later release wrote")),
     }
 }
@@ -311,6 +368,23 @@ mod tests {
         // A router of the last release passes the entry on without the flag.
         assert!(other.merge(vec![adapter("{}", 7)]) && other.merge(one.adapters()));
         assert!(!other.merge(vec![adapter("{}", 7)]) && other.adapters()[0].is_reload);
+    }
+
+    #[test]
+    fn routers_agree_on_the_earliest_memory() {
+        let [first, second] = [5, 9].map(|now_ms| Memory::new(Arc::default(), &Config::default(), now_ms));
+        let notes = |memory: &Memory| {
+            let mut adapters = memory.adapters();
+            memory.complete_notes(&mut adapters);
+            adapters
+        };
+        assert!(!first.merge_notes(notes(&second)) && second.merge_notes(notes(&first)));
+        assert_eq!((second.unknown_before_ms(), second.adapters()), (Some(5), Vec::new()));
+
+        let mut of_last_release = notes(&first);
+        of_last_release[0].is_reload = false;
+        assert!(second.merge_notes(of_last_release) && first.merge_notes(notes(&second)));
+        assert_eq!((first.unknown_before_ms(), second.adapters()), (None, Vec::new()));
     }
 
     #[test]

@@ -98,9 +98,10 @@ pub(crate) fn variants_of(pool: &Arc<Pool>) -> &[Arc<Pool>] {
 }
 
 impl Pool {
-    /// Whether any worker has a [salt of its own](caches::Caches::salt).
+    /// Whether any worker that another router can use has a [salt of its own](caches::Caches::salt).
     pub(crate) fn has_own_salts(&self) -> bool {
-        self.workers.iter().any(|worker| worker.caches.salt.is_some())
+        let mut caches = self.workers.iter().map(|worker| &worker.caches);
+        caches.any(|caches| caches.salt.is_some() && !caches.is_absent)
     }
 
     /// Whether routers can compute the names of a prompt's chunks or files.

@@ -133,8 +133,10 @@ async fn measure_caches(engine: &Engine, upstream: &Upstream, settings: &mut Set
             let sent = send(upstream, EngineRequest::own(engine, path, body.into()), TIMEOUT).await;
             sent.is_ok_and(|(status, _)| status.is_success())
         };
+        // The doubt after a failed measurement lasts for the run, unless the engine wasn't ready for it.
+        let measured = if engine.has_passed() { before.as_deref() } else { None };
         settings
-            .test_connector(&api, (engine.engine_type(), model), before.as_deref(), post)
+            .test_connector(&api, (engine.engine_type(), model), measured, post)
             .await;
     }
 }

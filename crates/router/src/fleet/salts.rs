@@ -9,7 +9,7 @@ use http::Method;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
 use crate::api::Endpoint;
-use crate::fleet::last_tenants::TenantUse;
+use crate::fleet::last_tenants::{Author, TenantUse};
 use crate::fleet::pool::{Keeping, Pool, Worker};
 use crate::fleet::target::Target;
 
@@ -24,6 +24,8 @@ pub(crate) struct SaltNeed {
     pub sheds_salt: bool,
     /// `None` without tenants, or if all workers obey the salt.
     pub tenant: Option<TenantUse>,
+    /// The tenant of a request that may store a response.
+    pub author: Option<Author>,
     adapter: Option<AdapterNeed>,
 }
 

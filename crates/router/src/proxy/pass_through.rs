@@ -148,7 +148,7 @@ impl Proxy {
             body: body.as_ref(),
             model: parsed.as_ref().and_then(|parsed| parsed.model.as_deref()),
             known,
-            check: guarded.map(|known| key_check_of(router, head, target, known)),
+            check: guarded.map(|known| key_check_of(router, &fleet, head, target, known)),
         };
         if known.is_some_and(|known| !recipient::is_other_routers_turn(preparer, known.pool, known.parsed)) {
             if let Some(clearance) = self.clear(&passing, exchange).await {
@@ -156,8 +156,7 @@ impl Proxy {
             }
             exchange.journal.trial.iter().for_each(Participant::cross_over);
         }
-        if parsed.as_ref().is_some_and(|parsed| parsed.may_evade_limit()) {
-            let message = "this API key is limited to some models, so the other router gets only requests that name their model in a JSON body";
+        if let Some(message) = parsed.as_ref().and_then(recipient::refusal) {
             return Err(ApiError::new(
                 http::StatusCode::FORBIDDEN,
                 "permission_error",
@@ -355,25 +354,28 @@ impl Passing<'_> {
     }
 }
 
-/// Reading or cancelling one of Cairn's stored responses needs the right to create a response.
+/// Reading or cancelling one of Cairn's stored responses needs the right to create a response. A name that a pattern has taken needs the
+/// right to the model that serves it.
 fn key_check_of<'a>(
     router: &'a Arc<OtherRouter>,
+    fleet: &'a Fleet,
     head: &'a RequestHead,
     target: &Uri,
     known: Known<'a>,
 ) -> KeyCheck<'a> {
     let Known { parsed, pool, .. } = known;
+    let pools_model = pool.models.first().map(String::as_str);
     let is_own = parsed.stored.is_some_and(|stored| stored.engine.is_some());
     let (endpoint, target, model) = if parsed.endpoint == Endpoint::Other && is_own {
-        (
-            Endpoint::Responses,
-            Uri::from_static("/v1/responses"),
-            pool.models.first(),
-        )
+        (Endpoint::Responses, Uri::from_static("/v1/responses"), pools_model)
+    } else if let Some(pattern) = &parsed.pattern {
+        let served = fleet.model(pattern).filter(|served| !served.is_pool_name);
+        let model = served.and_then(|served| served.name.or(served.adapter));
+        (parsed.endpoint, target.clone(), model.or(pools_model))
     } else {
-        (parsed.endpoint, target.clone(), parsed.model.as_ref())
+        (parsed.endpoint, target.clone(), parsed.model.as_deref())
     };
-    KeyCheck::new(router, endpoint, target, model.map(String::as_str), &head.headers)
+    KeyCheck::new(router, endpoint, target, model, &head.headers)
 }
 
 /// Completes the span of a request to the other router. `status` is `None` if that sent no response.

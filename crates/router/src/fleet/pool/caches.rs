@@ -24,6 +24,10 @@ pub(crate) struct Caches {
     pub support: SaltSupport,
     /// Why the salt can't be trusted even there.
     pub doubt: Option<Doubt>,
+
+    /// Whether the engine has never answered, is out of service, and has no known store. The rest of this description
+    /// is then a guess, which doesn't bind the requests for another router.
+    pub is_absent: bool,
 }
 
 /// Why a worker may share stored blocks with no other run of any engine.

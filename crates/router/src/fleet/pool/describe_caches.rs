@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 
 use cairn_facts::{CacheFacts, EngineKind, SaltSupport, SaltedPaths, dialect};
 use cairn_index::{Caching, EngineType, Revision, Role, WorkerId};
+use cairn_routing::Reach;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::caches::{Caches, Doubt, Keeping, PerRun};
@@ -142,6 +143,7 @@ impl<'a> Site<'a> {
             unindexed_store: self.unindexed_store(worker, per_run.is_some()),
             support,
             doubt,
+            is_absent: shown.is_absent && !has_store && !has_files,
         }
     }
 
@@ -172,6 +174,8 @@ struct Shown {
     /// Whether an engine of a known family has no agent, and hasn't reported the settings of its present run.
     lacks_settings: bool,
     may_answer_later: bool,
+    /// Whether an engine without an agent has never answered, and isn't merely busy.
+    is_absent: bool,
 }
 
 impl Shown {
@@ -188,6 +192,7 @@ impl Shown {
         let has_name = engine.revision_name.get().is_some();
         let is_half = worker.spec.role != Role::Both;
         let may_have_connector = cache.is_none_or(|cache| cache.may_hide_store(is_half));
+        let has_answered = engine.has_passed() || engine.served().is_some() || settings.is_some();
         Self {
             is_off: (registered.is_off || read.is_off) && !is_outdated,
             ignores_salt: registered.ignores_salt || read.ignores_salt,
@@ -195,6 +200,7 @@ impl Shown {
             lacks_type: !has_agent && engine.served().is_none(),
             lacks_settings: is_outdated && may_answer_later && worker.named_type().is_some(),
             may_answer_later,
+            is_absent: !has_agent && !has_answered && engine.reach() != Reach::Answers,
         }
     }
 }

@@ -56,9 +56,10 @@ pub(crate) struct Group {
 }
 
 impl Worker {
-    /// What a healthy engine has to report before its salt can be trusted.
+    /// What an engine that responds has to report before its salt can be trusted.
     pub(crate) fn missing_facts(&self) -> Option<String> {
-        if self.caches.doubt != Some(Doubt::Unread) || self.engine.health() != Health::Healthy {
+        if self.caches.doubt != Some(Doubt::Unread) || self.engine.health() == Health::Unknown || self.engine.is_down()
+        {
             return None;
         }
         self.engine.missing_facts()

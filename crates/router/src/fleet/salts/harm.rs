@@ -158,17 +158,36 @@ impl SaltNeed {
                 IgnoredSalt::Reject => records.note(cache_of(worker), tenant, now_ms),
             }
         }
+        self.note_author(worker);
         Ok(())
+    }
+
+    fn note_author(self, worker: &Worker) {
+        if let Some(author) = self.author {
+            let engine = &worker.engine;
+            engine
+                .last_tenants
+                .note_author(engine.tag, author, crate::runtime::now_ms());
+        }
     }
 
     /// The same for another router, which may choose any worker of the pool.
     pub(crate) fn admit_all(self, pool: &Pool) -> Result<(), ApiError> {
-        self.barred(pool).for_each(|worker| self.note_barred(worker));
-        if let Some(worker) = self.barred(pool).next() {
+        let is_present = |worker: &&Worker| !worker.caches.is_absent;
+        let barred = || self.barred(pool).filter(is_present);
+        barred().for_each(|worker| self.note_barred(worker));
+        if let Some(worker) = barred().next() {
             return Err(self.rejection(pool, worker));
         }
-        self.doubted(pool)
+
+        let affected = if self.author.is_some() {
+            &pool.workers
+        } else {
+            self.doubted(pool)
+        };
+        affected
             .iter()
+            .filter(is_present)
             .try_for_each(|worker| self.admit(pool, worker))
     }
 }

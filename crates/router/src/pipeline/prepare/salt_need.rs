@@ -2,9 +2,10 @@
 
 use super::{Parsed, Preparer, RequestHead, stored_responses};
 use crate::body::ScannedBody;
+use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
-use crate::fleet::last_tenants::TenantUse;
+use crate::fleet::last_tenants::{Author, TenantUse};
 use crate::fleet::names::Meaning;
 use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
@@ -53,13 +54,13 @@ impl Preparer {
             return Err(ApiError::invalid("name_not_allowed", message).at(member));
         }
 
-        // A server with several models keeps the responses of all in one place.
-        let uses_server = |models: &[String]| grants(models) || target.pools().any(|pool| pool.has_several_models);
+        let author = || Author::new(&tenant.name, &parsed.salt);
+        need.author = parsed.endpoint.api().stores_responses.then(author);
         let is_unowned = parsed
             .own_names
             .as_ref()
             .is_some_and(|names| names.has_unowned_response);
-        if is_unowned && self.tenants.has_rival(tenant, uses_server) {
+        if is_unowned && self.shares_servers(fleet, target, tenant, author()) {
             return Err(stored_responses::not_found());
         }
 
@@ -81,6 +82,25 @@ impl Preparer {
             ));
         }
         Ok(need)
+    }
+
+    /// Whether another tenant may have stored responses on the servers of `target`, with any of their models and adapters.
+    fn shares_servers(&self, fleet: &Fleet, target: &Target<'_>, tenant: &TenantConfig, author: Author) -> bool {
+        let may_be_there = |name: &String| {
+            // An unknown name may be that of an adapter which the servers had before.
+            let Some(meaning) = fleet.meaning(name) else {
+                return true;
+            };
+            target
+                .pools()
+                .any(|pool| pool.has_several_models || meaning.pools.contains(&pool.name.as_str()))
+        };
+        let mut engines = target
+            .pools()
+            .flat_map(|pool| &pool.workers)
+            .map(|worker| &worker.engine);
+        self.tenants.has_rival(tenant, |models| models.iter().any(may_be_there))
+            || engines.any(|engine| engine.last_tenants.has_other_author(engine.tag, author))
     }
 }
 

@@ -14,6 +14,7 @@ use super::{Parsed, Prepared, RequestHead};
 use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::engines::Health;
 use crate::fleet::pool::{Doubt, Worker};
 use crate::fleet::target::Target;
 use crate::pipeline::trials::participant::Participant;
@@ -140,8 +141,8 @@ impl Parsed {
         // An engine that hasn't answered yet may serve the request later. If it is healthy, no other error would name the cause.
         let is_unread = |worker: &Worker| worker.caches.doubt == Some(Doubt::Unread);
         let lasting = barred().find(|(_, worker)| !is_unread(worker));
-        let Some((pool, first)) = lasting.or_else(|| barred().find(|(_, worker)| worker.missing_facts().is_some()))
-        else {
+        let is_silent = |worker: &Worker| worker.engine.health() == Health::Healthy && worker.missing_facts().is_some();
+        let Some((pool, first)) = lasting.or_else(|| barred().find(|(_, worker)| is_silent(worker))) else {
             return Ok(());
         };
         // A request without an account is only explained.

@@ -28,13 +28,28 @@ pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &P
     let in_trial = parsed.trial.as_ref().and_then(|trial| trial.passes_through());
     let by_policy = in_trial.unwrap_or_else(|| passes_through(&preparer.config, pool));
     // A stored response stays with the originating router, and only Cairn's ids name an engine.
-    let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none()) && !parsed.may_evade_limit();
+    let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none()) && refusal(parsed).is_none();
     if let Some(trial) = parsed.trial.as_ref()
         && passes != by_policy
     {
         trial.cross_over();
     }
     passes
+}
+
+/// Why a request must not pass through: the other router could serve another model than the one that Cairn has checked.
+pub(super) fn refusal(parsed: &Parsed) -> Option<&'static str> {
+    if parsed.pattern.is_some() {
+        Some(
+            "this name stands for a model that the router behind this one hasn't approved for this API key; send a name that GET /v1/models lists",
+        )
+    } else if parsed.may_evade_limit() {
+        Some(
+            "this API key is limited to some models, so the other router gets only requests that name their model in a JSON body",
+        )
+    } else {
+        None
+    }
 }
 
 /// Whether the other router is in charge of all pools, and so has a complete list of models.

@@ -7,6 +7,7 @@
 
 use cairn_facts::SaltGuard;
 use http::{HeaderMap, header};
+use percent_encoding::percent_decode_str;
 
 use crate::api::StreamFormat;
 use crate::api::routes::names_an_engines_api;
@@ -15,6 +16,7 @@ use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
+use crate::fleet::last_tenants::{Author, BEHIND_OTHER_ROUTERS};
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
@@ -150,16 +152,33 @@ fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut Engi
         return Ok(());
     }
     let names = OwnNames::of((&tenant.name, &salt), (head.uri.path(), &head.headers), &body)?;
-    check_unowned(preparer, &tenant, &names)?;
+    admit_author(preparer, head, (&tenant, &salt), &names)?;
     names.edit_headers(&mut request.remove, &mut request.set);
     request.body = edit(body.bytes(), &body.members(), &names.edits(true))?.body;
     Ok(())
 }
 
-/// Behind the other router, any other tenant may have made a response without an owner.
-pub(super) fn check_unowned(preparer: &Preparer, tenant: &TenantConfig, names: &OwnNames) -> Result<(), ApiError> {
-    if names.has_unowned_response && preparer.tenants.has_rival(tenant, |_| true) {
+/// Behind the other router, any present or earlier tenant may have made a response without an owner. Fails if a request names such a
+/// response, and records who may store one.
+pub(super) fn admit_author(
+    preparer: &Preparer,
+    head: &RequestHead,
+    (tenant, salt): (&TenantConfig, &str),
+    names: &OwnNames,
+) -> Result<(), ApiError> {
+    let records = &preparer.cluster.memory.last_tenants;
+    let author = Author::new(&tenant.name, salt);
+    if names.has_unowned_response
+        && (preparer.tenants.has_rival(tenant, |_| true) || records.has_other_author(BEHIND_OTHER_ROUTERS, author))
+    {
         return Err(stored_responses::not_found());
+    }
+
+    if percent_decode_str(head.uri.path())
+        .decode_utf8_lossy()
+        .contains("/responses")
+    {
+        records.note_author(BEHIND_OTHER_ROUTERS, author, crate::runtime::now_ms());
     }
     Ok(())
 }

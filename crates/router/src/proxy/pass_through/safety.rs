@@ -1,6 +1,6 @@
 //! Keeps a request from the other router if any engine that it may choose could answer wrongly, or share the cached prompt.
 
-use super::request::{Known, PassedSalt, check_unowned, may_reach_an_engine};
+use super::request::{Known, PassedSalt, admit_author, may_reach_an_engine};
 use crate::api::Endpoint;
 use crate::body::{ScannedBody, form};
 use crate::config::{IgnoredSalt, PoolConfig};
@@ -21,7 +21,7 @@ pub(super) fn check(
 ) -> Result<PassedSalt, ApiError> {
     let Known { body, parsed, pool } = known;
     if let Some((tenant, names)) = parsed.tenant.as_ref().zip(parsed.own_names.as_ref()) {
-        check_unowned(preparer, tenant, names)?;
+        admit_author(preparer, head, (tenant, &parsed.salt), names)?;
     }
     // A pool without engines has no target.
     let target = parsed.target(fleet).ok();
