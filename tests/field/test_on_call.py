@@ -58,10 +58,17 @@ def test_one_router_names_the_others(today):
         assert parsed(today, "doctor", "--index", index, "--router", named)["checked"]["routers"] == 2
 
 
+def savings_page(router, **counts):
+    """Has one account, with these `counts`."""
+    names = "requests prompt_tokens saved_tokens assumed_tokens saved_seconds prefill_seconds output_tokens".split()
+    account = {"pool": "m", "tenant": "", "computed": [], "saved_tokens_by_tier": {}} | dict.fromkeys(names, 0) | counts
+    return {"router": router, "since_unix_s": 0, "seconds": 1, "accounts": [account], "engines": [], "peers": []}
+
+
 def fake_router(name, others, own_url=None, responder=None):
     """Has served one request. `responder` is the router whose savings come, as from a load balancer."""
     listed = [{"name": other, "url": url} for other, url in others.items()]
-    savings = {"router": responder or name, "accounts": [{"pool": "m", "requests": 1}]}
+    savings = savings_page(responder or name, requests=1)
     routes = {
         "/livez": lambda _: Reply(200, "live\n"),
         "/cairn/routers": lambda _: Reply(200, {"router": name, "url": own_url, "has_index": True, "routers": listed}),
@@ -91,16 +98,20 @@ def test_load_balancer_makes_no_router_count_twice(today, is_reachable, requests
 
 def test_causes_of_all_routers_are_added(today):
     cause = {"cause": "evicted", "tokens": 400, "seconds": 2.0, "text": "it was evicted", "remedy": "add a tier"}
-    account = {"pool": "m", "prompt_tokens": 1_000, "saved_tokens": 600, "output_tokens": 1, "computed": [cause]}
+    counts = {"prompt_tokens": 1_000, "saved_tokens": 600, "output_tokens": 1, "computed": [cause]}
     second = fake_router("b", {})
     first = fake_router("a", {"b": second.url})
-    for router in (first, second):
-        router.routes["/cairn/savings"] = lambda _: Reply(200, {"accounts": [account]})
+    first.routes["/cairn/savings"] = lambda _: Reply(200, savings_page("a", **counts))
+    second.routes["/cairn/savings"] = lambda _: Reply(200, savings_page("b", **counts))
     text = " ".join(today.run("report", "--router", first.url).split())
     assert "m - it was evicted 800 40.0 % 4.0 s it was evicted: add a tier" in text, text
 
-    decision = {"at_ms": 1, "chosen": "w", "candidates": [{"worker": "w", "prefill_ms": 50.0}], "computed": [cause]}
-    second.routes["/cairn/decisions"] = lambda _: Reply(200, {"decisions": [decision]})
+    real = today.router([MockEngine()])
+    assert real.complete(PROMPT).status == 200
+    page = client.get(f"{real.url}/cairn/decisions").json()
+    page["decisions"][0]["computed"] = [cause]
+    page["decisions"][0]["candidates"][0]["prefill_ms"] = 50.0
+    second.routes["/cairn/decisions"] = lambda _: Reply(200, page)
     text = today.run("explain", "--router", first.url, "--request", "x")
     assert "computed 400 tokens (about 50 ms): it was evicted; add a tier" in text, text
 

@@ -290,8 +290,6 @@ impl Poller<'_> {
         };
         let (path, body) = (format!("{url}/cairn/record"), serde_json::to_vec(&poll)?);
         let page = self.args.access.request(Method::POST, &path, body.into()).await?;
-        let page = serde_json::from_value(page)
-            .with_context(|| format!("cannot read the response of {path}; use the router's release of Cairn"))?;
         Ok((page, self.started.elapsed()))
     }
 }

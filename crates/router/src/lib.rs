@@ -10,6 +10,7 @@
 //! | `config` | the settings |
 //! | `record` | the messages of `cairn record` |
 //! | `trial` | the messages of `cairn trial` |
+//! | `pages` | the JSON that the other commands read |
 //! | `api` | what the router knows about each API and path |
 //! | `body` | reads and edits the bodies of requests |
 //! | `metrics` | counters, and their history |
@@ -52,6 +53,7 @@ mod metrics;
 mod model_files;
 mod operator;
 mod output;
+pub mod pages;
 mod picker;
 mod pipeline;
 mod proxy;
@@ -69,9 +71,7 @@ pub use config::{
     Config, ConfigError, EngineConfig, Follow, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig,
     QueueConfig, SAVED_FILE, TenantConfig, TrainingConfig, finding_of, key_entry,
 };
-pub use fleet::routers::GoneRouter;
 pub use live::files::listed_tenants;
 pub use live::{document, stays_closed};
-pub use operator::pool_summaries::pool_summary_json;
 pub use start::{Running, StartError, check, check_settings, start};
 pub use tokenize::conversion::for_engines::chat_completion_of;

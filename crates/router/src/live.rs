@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 use crate::access::rule::Listed;
 use crate::access::tenants::{Tenant, Tenants};
 use crate::config::{Config, Follow, PoolConfig, QueueConfig};
+use crate::pages::configuration::Digests;
 use departure::Departure;
-pub(crate) use digests::Digests;
 use document::Fingerprints;
 use mark::Mark;
 

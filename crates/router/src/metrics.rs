@@ -10,7 +10,6 @@ pub(crate) mod history;
 pub(crate) mod interruption;
 mod latency;
 pub(crate) mod queue;
-pub(crate) mod queue_history;
 pub(crate) mod savings;
 pub(crate) mod targets;
 pub(crate) mod traffic;

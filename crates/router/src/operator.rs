@@ -7,7 +7,7 @@ pub(crate) mod demand;
 pub(crate) mod drain;
 pub(crate) mod endpoints;
 pub(crate) mod findings;
-mod pages;
+mod page_maker;
 pub(crate) mod pool_summaries;
 pub(crate) mod queue_page;
 pub(crate) mod readiness;
@@ -15,6 +15,7 @@ mod recent;
 pub(crate) mod record;
 pub(crate) mod retire;
 mod revisions;
+pub(crate) mod status_page;
 pub(crate) mod trial;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use crate::fleet::pool::Pool;
 use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::Metrics;
 use crate::metrics::history::History;
+use crate::pages::{FromRouter, to_json};
 use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::{Chooser, policies};
 use crate::pipeline::prepare::Preparer;
@@ -74,6 +76,12 @@ impl Operator {
     ) -> Result<T, ApiError> {
         let this = Arc::clone(self);
         self.recent.pages.make(move || make(&this)).await
+    }
+
+    /// The text of a page, with this router's name.
+    fn with_name(&self, page: impl serde::Serialize) -> String {
+        let router = self.name.clone();
+        to_json(&FromRouter { router, page })
     }
 
     /// Whether another router gets a pool's requests, outside of a trial.

@@ -27,7 +27,7 @@ use crate::live::Live;
 use crate::live::files::FileSource;
 use crate::model_files::{check_files, check_tokenizer};
 use crate::operator::readiness::{ready, ready_without_engines};
-use crate::operator::{Operator, console, endpoints, findings};
+use crate::operator::{Operator, console, endpoints, findings, status_page};
 use crate::picker::objectives::Classes;
 use crate::picker::server::{Port, Server};
 use crate::pipeline::queue;
@@ -470,7 +470,7 @@ async fn open_metrics_port(
             let operator = operator.clone();
             move || ready_without_engines(&operator.admission, &operator.cluster)
         })),
-        status: Some(Box::new(move || endpoints::status(&for_status).to_string())),
+        status: Some(Box::new(move || crate::pages::to_json(&status_page::make(&for_status)))),
         before_scrape: Some(Box::new(move || endpoints::update_gauges(&for_scrape))),
     };
     let guard = credentials.operators_guard(address)?.map(OpsGuard::from);

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use bytes::Bytes;
 use cairn_cli::output;
 use cairn_index::Change;
 use cairn_proto::v1::configure_client::ConfigureClient;
@@ -16,8 +15,8 @@ use cairn_proto::v1::{
 };
 use cairn_proto::{FORGET_ROUTER, router_place};
 use cairn_router::document::Fingerprints;
+use cairn_router::pages::routers::Identity;
 use futures::future::join_all;
-use http::Method;
 use serde::Serialize;
 
 use super::{Stored, explained};
@@ -191,8 +190,7 @@ impl<'a> Rollout<'a> {
     /// The named routers that the index doesn't know. A router may have several addresses, so each is asked for its name.
     async fn unlisted(&self, listed: &[RouterStatus]) -> Vec<(String, Phase)> {
         let ask = async |url: &String| {
-            let page = format!("{url}/cairn/routers");
-            let asked = self.access.request(Method::GET, &page, Bytes::new());
+            let asked = self.access.page(url, "routers");
             let problem = match tokio::time::timeout(REPORTED_WITHIN, asked).await {
                 Ok(Ok(page)) if listed.iter().any(|router| is_same(router, &page)) => return None,
                 Ok(Ok(_)) => {
@@ -212,8 +210,8 @@ impl<'a> Rollout<'a> {
 }
 
 /// Whether a router's page is that of a listed router. Several may have the same name.
-fn is_same(router: &RouterStatus, page: &serde_json::Value) -> bool {
-    page["router"] == router.name && page["url"].as_str().unwrap_or_default() == router.url
+fn is_same(router: &RouterStatus, page: &Identity) -> bool {
+    page.router == router.name && page.url.as_deref().unwrap_or_default() == router.url
 }
 
 fn outcome((place, phase): (String, Phase)) -> Outcome {

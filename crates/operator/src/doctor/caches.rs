@@ -69,12 +69,11 @@ fn check_block_sizes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &
             format!("start the engine with {} {common}", advice.block_size_flag),
         );
     }
-    let pools = fleet
-        .routers
-        .iter()
-        .filter_map(|router| router.status["pools"].as_array());
-    let of_routers = pools.flatten().find(|known| known["pool"] == pool);
-    let Some(size) = of_routers.and_then(|known| u32::try_from(known["block_size"].as_u64()?).ok()) else {
+    let mut of_routers = fleet.routers.iter().flat_map(|router| &router.status.pools);
+    let Some(size) = of_routers
+        .find(|known| known.pool == pool)
+        .map(|known| known.block_size)
+    else {
         return;
     };
     let (small, large) = (size.min(common).max(1), size.max(common));

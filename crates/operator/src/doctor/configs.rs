@@ -29,10 +29,14 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         }
     }
     for router in &fleet.routers {
-        let warnings = Vec::<ConfigWarning>::deserialize(&router.status["config_warnings"]).unwrap_or_default();
         // Routers report some warnings as findings too.
-        for warning in warnings.into_iter().filter(|warning| finding_of(warning).is_none()) {
-            add(&router.url, warning);
+        for warning in router
+            .status
+            .config_warnings
+            .iter()
+            .filter(|warning| finding_of(warning).is_none())
+        {
+            add(&router.url, warning.clone());
         }
     }
     let services = fleet.agents.iter().chain(&fleet.tiers);

@@ -3,27 +3,39 @@
 use std::collections::BTreeMap;
 
 use cairn_checks::{Check, Severity};
-use serde_json::Value;
+use cairn_router::pages::configuration::{Configuration, Source};
 
 use super::finding::Findings;
-use super::fleet::{Fleet, Service};
+use super::fleet::{Fleet, Router};
 
-/// The digests in a router's status, and what a difference means.
-const PARTS: [(&str, &str); 3] = [
-    ("tenants", "tenants or keys, so a key may work at only some of them"),
-    ("pools", "[[pool]] sections or aliases"),
-    ("queue", "settings under [queue]"),
+/// A kind of section that routers have a digest of.
+#[derive(Clone, Copy)]
+enum Part {
+    Tenants,
+    Pools,
+    Queue,
+}
+
+/// The parts, and what a difference means.
+const PARTS: [(Part, &str); 3] = [
+    (Part::Tenants, "tenants or keys, so a key may work at only some of them"),
+    (Part::Pools, "[[pool]] sections or aliases"),
+    (Part::Queue, "settings under [queue]"),
 ];
 
 /// Compares the routers of the index. A trainer's router has a job of its own.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
-    let routers = fleet.routers.iter().filter(|router| router.status["training"] != true);
+    let routers = fleet.routers.iter().filter(|router| !router.status.training);
     for (part, meaning) in PARTS {
-        let mut groups = BTreeMap::<&str, Vec<&Service>>::new();
+        let mut groups = BTreeMap::<&str, Vec<&Router>>::new();
         for router in routers.clone() {
-            if let Some(digest) = router.status["configuration"]["digests"][part].as_str() {
-                groups.entry(digest).or_default().push(router);
-            }
+            let digests = &router.status.configuration.digests;
+            let digest = match part {
+                Part::Tenants => &digests.tenants,
+                Part::Pools => &digests.pools,
+                Part::Queue => &digests.queue,
+            };
+            groups.entry(digest).or_default().push(router);
         }
         if groups.len() < 2 {
             continue;
@@ -37,9 +49,10 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                     Severity::Error,
                     Check::RoutersDiffer,
                     format!(
-                        "{} (variant {number}, {})",
-                        place(router),
-                        source(&router.status["configuration"], part)
+                        "{} on {} (variant {number}, {})",
+                        router.url,
+                        router.status.host,
+                        source(&router.status.configuration, part)
                     ),
                     format!("the routers have different {meaning}"),
                     "let all routers follow the cluster and run `cairn apply`, or give them the same files",
@@ -49,23 +62,15 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-fn place(router: &Service) -> String {
-    format!(
-        "{} on {}",
-        router.url,
-        router.status["host"].as_str().unwrap_or_default()
-    )
-}
-
-fn source(configuration: &Value, part: &str) -> String {
-    let source = match configuration["version"].as_u64() {
+fn source(configuration: &Configuration, part: Part) -> String {
+    let source = match configuration.version {
         Some(version) => format!("version {version}"),
-        None if configuration["follow"] == "cluster" => "no version yet".to_owned(),
+        None if configuration.follow == Source::Cluster => "no version yet".to_owned(),
         None => "its file".to_owned(),
     };
-    match (part, configuration["needs_key"] == true) {
-        ("tenants", true) => format!("{source}, tenants: {}", configuration["tenants"]),
-        ("tenants", false) => format!("{source}, needs no tenant's key"),
-        _ => source,
+    match (part, configuration.needs_key) {
+        (Part::Tenants, true) => format!("{source}, tenants: {}", configuration.tenants),
+        (Part::Tenants, false) => format!("{source}, needs no tenant's key"),
+        (Part::Pools | Part::Queue, _) => source,
     }
 }

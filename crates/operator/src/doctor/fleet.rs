@@ -13,8 +13,10 @@ use cairn_cli::http::{base_url, without_path};
 use cairn_cli::progress::Progress;
 use cairn_proto::v1::admin_client::AdminClient;
 use cairn_proto::v1::{Member, MembersRequest, PoolSummary, StatusReply, StatusRequest, WorkerStatus};
+use cairn_router::pages::status::Status;
 use futures::StreamExt;
 use futures::future::join_all;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::DoctorArgs;
@@ -37,12 +39,15 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLAY_TIME: Duration = Duration::from_secs(2);
 
 /// A router, an agent or a tier.
-pub struct Service {
+pub struct Service<S = Value> {
     /// Base URL.
     pub url: String,
     /// The service's status page.
-    pub status: Value,
+    pub status: S,
 }
+
+/// A router with its status.
+pub type Router = Service<Status>;
 
 /// An engine that was read.
 pub struct Engine {
@@ -86,7 +91,7 @@ pub struct Fleet {
     /// Whether the fleet is a training job, which has no index, no KV events and no prompts of text.
     pub is_training: bool,
     pub index: Option<StatusReply>,
-    pub routers: Vec<Service>,
+    pub routers: Vec<Router>,
     /// URLs of the routers whose view is no state of this index.
     pub diverged: Vec<String>,
     pub agents: Vec<Service>,
@@ -128,7 +133,7 @@ impl Fleet {
             let index = read_index(&args.index).await;
             let source = index.as_ref().ok().map(|status| (&args.index, status));
             let found = Routers::discover(&args.index.access, router_urls.clone(), source).await;
-            let routers = read_services(args, Server::Router, found.urls()).await;
+            let routers = read_services::<Status>(args, Server::Router, found.urls()).await;
             (index, found, routers)
         };
         let ((index, found, mut routers), agents, tiers) = tokio::join!(
@@ -136,7 +141,8 @@ impl Fleet {
             read_services(args, Server::Agent, metrics_urls(args.agent.iter().chain(&file.agent))),
             read_services(args, Server::Agent, metrics_urls(args.tier.iter()))
         );
-        let services = routers.iter().chain(&agents).chain(&tiers).map(|(url, _)| url);
+        let services = agents.iter().chain(&tiers).map(|(url, _)| url);
+        let services = routers.iter().map(|(url, _)| url).chain(services);
         // A router's certificate may be valid only for the name of a load balancer.
         let services = services.chain(&router_urls).map(String::as_str);
         let members = index.as_ref().map_or(&[][..], |index| &index.members);
@@ -144,7 +150,7 @@ impl Fleet {
         fleet.is_training = index.is_err()
             && routers.iter().any(|(_, read)| {
                 read.as_ref()
-                    .is_ok_and(|(status, _)| status["training"] == true && status["view"]["applied_index"] == 0)
+                    .is_ok_and(|(status, _)| status.training && status.view.applied_index == 0)
             });
         match index {
             Ok(index) => {
@@ -222,7 +228,12 @@ impl Fleet {
     }
 
     /// The services that were read. The others are skipped.
-    fn keep(&mut self, read: Vec<(String, Read)>, remedy: &str, is_expected: impl Fn(&str) -> bool) -> Vec<Service> {
+    fn keep<S>(
+        &mut self,
+        read: Vec<(String, Read<S>)>,
+        remedy: &str,
+        is_expected: impl Fn(&str) -> bool,
+    ) -> Vec<Service<S>> {
         let mut services = Vec::new();
         for (url, read) in read {
             match read {
@@ -469,7 +480,7 @@ async fn read_certificates<'a>(
 }
 
 /// A status page and the server's clock.
-type Read = anyhow::Result<(Value, Option<Clock>)>;
+type Read<S> = anyhow::Result<(S, Option<Clock>)>;
 
 fn metrics_urls<'a>(addresses: impl Iterator<Item = &'a String>) -> Vec<String> {
     let scheme = |address: &String| match address.contains("://") {
@@ -483,7 +494,11 @@ fn metrics_urls<'a>(addresses: impl Iterator<Item = &'a String>) -> Vec<String> 
     addresses.map(scheme).collect()
 }
 
-async fn read_services(args: &DoctorArgs, server: Server, urls: Vec<String>) -> Vec<(String, Read)> {
+async fn read_services<S: DeserializeOwned>(
+    args: &DoctorArgs,
+    server: Server,
+    urls: Vec<String>,
+) -> Vec<(String, Read<S>)> {
     let path = match server {
         Server::Router => "/cairn/status",
         Server::Agent => "/status",

@@ -2,7 +2,7 @@
 
 use cairn_checks::thresholds::VIEW_AGE_MS_MAX;
 use cairn_checks::{Check, Severity};
-use serde_json::Value;
+use cairn_router::pages::status::{API_KEY_MISSING, Pool, View};
 
 use super::finding::Findings;
 use super::fleet::{Engine, Fleet};
@@ -10,21 +10,21 @@ use super::fleet::{Engine, Fleet};
 /// Checks all routers.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for router in &fleet.routers {
-        check_view(fleet, &router.url, &router.status["view"], findings);
-        for pool in router.status["pools"]
-            .as_array()
-            .into_iter()
-            .flatten()
+        check_view(fleet, &router.url, &router.status.view, findings);
+        for pool in router
+            .status
+            .pools
+            .iter()
             .filter(|pool| !fleet.is_training && needs_token_ids(fleet, pool))
         {
             check_pool(&router.url, pool, findings);
         }
-        let workers = router.status["workers"].as_array().into_iter().flatten();
-        for worker in workers.filter(|worker| worker["why_not"] == "api key missing") {
+        let workers = router.status.workers.iter();
+        for worker in workers.filter(|worker| worker.why_not.as_deref() == Some(API_KEY_MISSING)) {
             findings.add(
                 Severity::Error,
                 Check::ApiKey,
-                worker["engine_url"].as_str().unwrap_or_default(),
+                &*worker.engine_url,
                 format!(
                     "the router {} has no API key for it, so it gets no requests",
                     router.url
@@ -36,14 +36,13 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
 }
 
 /// Routers need no token ids for a pool of generic servers or of a pooling model.
-fn needs_token_ids(fleet: &Fleet, pool: &Value) -> bool {
-    let engines = || fleet.engines.iter().filter(|engine| pool["pool"] == engine.pool);
+fn needs_token_ids(fleet: &Fleet, pool: &Pool) -> bool {
+    let engines = || fleet.engines.iter().filter(|engine| pool.pool == engine.pool);
     engines().next().is_none() || engines().any(Engine::is_routed_by_blocks)
 }
 
-fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings) {
-    let age = view["age_ms"].as_u64().unwrap_or(0);
-    if age > VIEW_AGE_MS_MAX && !fleet.is_training {
+fn check_view(fleet: &Fleet, router: &str, view: &View, findings: &mut Findings) {
+    if view.age_ms > VIEW_AGE_MS_MAX && !fleet.is_training {
         findings.add(
             Severity::Warning,
             Check::RouterView,
@@ -63,17 +62,11 @@ fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings
     }
 }
 
-fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
-    let name = pool["pool"].as_str().unwrap_or_default();
-    let place = format!("{router}, pool {name}");
-    let differing: Vec<&str> = pool["tokens_differ"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .collect();
+fn check_pool(router: &str, pool: &Pool, findings: &mut Findings) {
+    let place = format!("{router}, pool {}", pool.pool);
+    let differing = &pool.tokens_differ;
     if !differing.is_empty() {
-        let keys = match differing.contains(&"text") {
+        let keys = match differing.iter().any(|kind| kind == "text") {
             true => "`tokenizer` under [[pool]] in the router's configuration: the directory of the engines' tokenizer",
             false => {
                 "under [[pool]] in the router's configuration, the values of the engines' flags: `chat_template` \
@@ -92,7 +85,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             ),
             keys,
         );
-    } else if pool["tokenizer_loading"] == true {
+    } else if pool.tokenizer_loading {
         findings.add(
             Severity::Note,
             Check::RouterTokenizer,
@@ -100,7 +93,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             "it is still loading the tokenizer for this pool, so its token ids aren't checked yet",
             "nothing; run `cairn doctor` again in a few seconds",
         );
-    } else if pool["tokenizer_loaded"] == false {
+    } else if !pool.tokenizer_loaded {
         findings.add(
             Severity::Warning,
             Check::RouterTokenizer,
@@ -108,7 +101,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             format!(
                 "it has no tokenizer for this pool, so it requests the token ids of each new prompt from an engine, or follows \
                  conversations by their content. It says: {}",
-                pool["tokenizer"].as_str().unwrap_or_default()
+                pool.tokenizer
             ),
             "`tokenizer` under [[pool]] in the router's configuration: a directory with the model's tokenizer.json",
         );

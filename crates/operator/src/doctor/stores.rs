@@ -3,7 +3,7 @@
 use cairn_agent::UnsafeClients;
 use cairn_checks::{Check, Severity};
 use cairn_proto::v1::StoreStatus;
-use serde_json::Value;
+use cairn_router::pages::status::Store;
 
 use super::finding::Findings;
 use super::fleet::{Fleet, Service};
@@ -16,14 +16,8 @@ const USE_VALKEY_ADAPTER: &str = "use LMCache's multiprocess server with an --l2
 /// Checks all stores.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for store in fleet.index.iter().flat_map(|index| &index.stores) {
-        let of_routers = fleet
-            .routers
-            .iter()
-            .filter_map(|router| router.status["stores"].as_array());
-        let of_routers: Vec<&Value> = of_routers
-            .flatten()
-            .filter(|known| known["source"] == *store.source)
-            .collect();
+        let of_routers = fleet.routers.iter().flat_map(|router| &router.status.stores);
+        let of_routers = Vec::from_iter(of_routers.filter(|known| known.source == store.source));
         if !super::directories::check_state(store, fleet, findings) {
             check_state(store, &of_routers, findings);
         }
@@ -36,7 +30,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-fn check_state(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findings) {
+fn check_state(store: &StoreStatus, of_routers: &[&Store], findings: &mut Findings) {
     let mut add =
         |severity, check, problem: &str, change: &str| findings.add(severity, check, &*store.url, problem, change);
     match store.reason.as_str() {
@@ -60,7 +54,7 @@ fn check_state(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findin
                 true => ("chunks", "under [[store]] in the agent's configuration"),
                 false => ("lmcache_chunks", "in the configuration of the index nodes"),
             };
-            let change = match of_routers.iter().find_map(|known| known["detected_chunks"].as_str()) {
+            let change = match of_routers.iter().find_map(|known| known.detected_chunks.as_ref()) {
                 Some(found) => format!("`{key} = \"{found}\"` {place}"),
                 None => format!(
                     "`{key}` {place}: LMCache's chunk size and hash algorithm, and as `seed` the PYTHONHASHSEED that all engines must have"

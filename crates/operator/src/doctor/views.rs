@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
-use ::http::Method;
 use anyhow::Context;
-use bytes::Bytes;
 use cairn_index::FeatureLevel;
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1::feed_client::FeedClient;
 use cairn_proto::v1::feed_frame::Frame;
 use cairn_proto::v1::{FollowRequest, StatusReply};
-use serde_json::Value;
+use cairn_router::pages::status::{Status, View, ViewState};
 
-use super::fleet::Service;
+use super::fleet::Router;
 use crate::inspect::IndexAccess;
-use crate::inspect::access::Server;
 
 /// Longest wait for the first frame of the feed, before which a node may have to write a snapshot.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,22 +19,17 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 const ATTEMPTS: usize = 2;
 
 /// Whether the router's view differs from the index at the same log entry, or has entries that the index lacks.
-pub async fn differs(access: &IndexAccess, index: &StatusReply, router: &Service) -> anyhow::Result<bool> {
-    let view = &router.status["view"];
+pub async fn differs(access: &IndexAccess, index: &StatusReply, router: &Router) -> anyhow::Result<bool> {
+    let view = &router.status.view;
     let mut members = index.members.iter();
-    if let Some(member) =
-        members.find(|member| view["applied_index"] == member.applied_index && member.applied_index > 0)
+    if let Some(member) = members.find(|member| view.applied_index == member.applied_index && member.applied_index > 0)
     {
-        return Ok(view["digest"] != member.digest.as_str());
+        return Ok(view.digest != member.digest);
     }
     // In a busy cluster, router and index are rarely read at the same entry.
-    let url = format!("{}/cairn/status", router.url);
     for _ in 0..ATTEMPTS {
-        let (status, _) = access
-            .access
-            .request_dated(Server::Router, Method::GET, &url, Bytes::new())
-            .await?;
-        if status["view"]["state"] != "current" || is_confirmed(access, &status["view"]).await? {
+        let Status { view, .. } = access.access.page(&router.url, "status").await?;
+        if view.state != ViewState::Current || is_confirmed(access, &view).await? {
             return Ok(false);
         }
     }
@@ -45,14 +37,11 @@ pub async fn differs(access: &IndexAccess, index: &StatusReply, router: &Service
 }
 
 /// Subscribes with the view's entry and digest. A node that had another state there begins with a snapshot.
-async fn is_confirmed(access: &IndexAccess, view: &Value) -> anyhow::Result<bool> {
-    let digest = view["digest"]
-        .as_str()
-        .and_then(|hex| u64::from_str_radix(hex, 16).ok());
+async fn is_confirmed(access: &IndexAccess, view: &View) -> anyhow::Result<bool> {
     let request = &FollowRequest {
         follower: "cairn doctor".to_owned(),
-        applied_index: view["applied_index"].as_u64().context("its status has no log entry")?,
-        digest: digest.context("its status has no digest")?,
+        applied_index: view.applied_index,
+        digest: u64::from_str_radix(&view.digest, 16).context("its status has no digest")?,
         feature_level: FeatureLevel::LATEST.0,
         ..FollowRequest::default()
     };

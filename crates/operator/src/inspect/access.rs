@@ -1,6 +1,7 @@
 //! Tokens and certificates of operator commands: the same options, environment variables and configuration file for all.
 
 mod discovery;
+mod reply;
 mod role_file;
 mod routers;
 mod vouched;
@@ -14,9 +15,11 @@ use cairn_cli::http::{self, base_url, request_dated_json};
 use cairn_net::kubernetes::protects_token;
 use cairn_net::security::{Security, SecurityError, read_valid_secret};
 use clap::Args;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub use discovery::Routers;
+pub use reply::UnknownFormat;
 pub use role_file::RoleFile;
 
 /// Options with tokens and certificates.
@@ -164,13 +167,30 @@ impl AccessArgs {
         Ok(security)
     }
 
-    /// Sends a request to an operator path of a router, and returns the JSON response.
-    pub async fn request(&self, method: Method, url: &str, body: Bytes) -> anyhow::Result<Value> {
+    /// Gets the page `/cairn/{path}` of the router with this base URL.
+    pub async fn page<T: DeserializeOwned>(&self, router: &str, path: &str) -> anyhow::Result<T> {
+        self.request(Method::GET, &format!("{router}/cairn/{path}"), Bytes::new())
+            .await
+    }
+
+    /// Sends a request to an operator path of a router, and returns the parsed response.
+    pub async fn request<T: DeserializeOwned>(&self, method: Method, url: &str, body: Bytes) -> anyhow::Result<T> {
         Ok(self.request_dated(Server::Router, method, url, body).await?.0)
     }
 
-    /// Sends a request, and returns the JSON response and the `date` header.
-    pub async fn request_dated(
+    /// Sends a request, and returns the parsed response and the `date` header.
+    pub async fn request_dated<T: DeserializeOwned>(
+        &self,
+        server: Server,
+        method: Method,
+        url: &str,
+        body: Bytes,
+    ) -> anyhow::Result<(T, Option<String>)> {
+        let (json, date) = self.send_with_token(server, method, url, body).await?;
+        Ok((reply::parse(url, json)?, date))
+    }
+
+    async fn send_with_token(
         &self,
         server: Server,
         method: Method,

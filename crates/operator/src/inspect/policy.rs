@@ -1,14 +1,13 @@
 //! `cairn policy`: sets the routing policy of a pool for the whole cluster.
 
 use anyhow::{anyhow, bail};
-use bytes::Bytes;
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::{SetPolicyRequest, StatusRequest};
 use cairn_router::PASS_THROUGH;
+use cairn_router::pages::status::Status;
 use cairn_router::trial::ClientChange;
 use cairn_routing::PolicyConfig;
 use clap::Args;
-use http::Method;
 use serde_json::json;
 
 use super::IndexAccess;
@@ -60,17 +59,10 @@ async fn own_name(args: &PolicyArgs) -> anyhow::Result<String> {
         return Ok(args.pool.clone());
     }
     for router in access.routers(&args.router)? {
-        match access
-            .request(Method::GET, &format!("{router}/cairn/status"), Bytes::new())
-            .await
-        {
+        match access.page::<Status>(&router, "status").await {
             Ok(status) => {
-                let (mut pools, name) = (status["pools"].as_array().into_iter().flatten(), json!(args.pool));
-                let pool = pools.find(|pool| pool["names"].as_array().is_some_and(|names| names.contains(&name)));
-                return Ok(pool
-                    .and_then(|pool| pool["pool"].as_str())
-                    .unwrap_or(&args.pool)
-                    .to_owned());
+                let pool = status.pools.into_iter().find(|pool| pool.names.contains(&args.pool));
+                return Ok(pool.map_or_else(|| args.pool.clone(), |pool| pool.pool));
             }
             Err(error) => output::note(format!("warning: cannot read the pools' names: {error:#}")),
         }

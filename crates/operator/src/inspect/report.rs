@@ -9,10 +9,12 @@ mod traffic;
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use cairn_cli::http::base_url;
 use cairn_cli::{block_on, output};
-use cairn_router::GoneRouter;
+use cairn_router::pages::keys::Keys;
+use cairn_router::pages::routers::GoneRouter;
+use cairn_router::pages::savings as page;
 use clap::Args;
 use serde_json::json;
 
@@ -177,9 +179,7 @@ async fn from_routers(args: &ReportArgs, period: Period) -> anyhow::Result<Repor
     let query = since.map(|since| format!("?since_s={since}"));
     let path = format!("savings{}", query.unwrap_or_default());
     let mut periods = Vec::new();
-    for (url, page) in routers.read(&args.access, &path).await? {
-        let one: Savings = serde_json::from_value(page)
-            .with_context(|| format!("{url} returned an unknown format; use the `cairn` of the router's version"))?;
+    for (url, one) in routers.read::<page::Savings<f64>>(&args.access, &path).await? {
         periods.push((url, one.seconds));
         report.savings.add(one);
     }
@@ -222,26 +222,43 @@ async fn from_routers(args: &ReportArgs, period: Period) -> anyhow::Result<Repor
 
     let is_recent = since.is_some_and(|since| since <= ROUTER_STEP_S);
     let path = if is_recent { "traffic" } else { "traffic?total=1" };
-    for (url, page) in routers.read(&args.access, path).await? {
-        let added = report.traffic.add(page);
-        added.with_context(|| format!("{url} returned an unknown format; use the `cairn` of the router's version"))?;
+    for (_, table) in routers.read(&args.access, path).await? {
+        report.traffic.add(&table);
     }
     report.traffic_source = format!("by {}", routers.coverage());
-    let lacking = routers.missing.iter().map(|one| one.place().to_owned());
-    for place in lacking.filter(|place| !report.missing_routers.contains(place)) {
-        let gap = format!("Work and latency lack the router {place}, which has failed.");
-        report.gaps.push(gap);
+    for router in &routers.missing {
+        let place = router.place();
+        if !report.missing_routers.iter().any(|known| known == place) {
+            output::note(router.warning());
+            report
+                .gaps
+                .push(format!("Work and latency lack the router {place}, which has failed."));
+        }
+    }
+    add_keys(&mut report, &mut routers, &args.access).await;
+    Ok(report)
+}
+
+async fn add_keys(report: &mut Report, routers: &mut Routers, access: &AccessArgs) {
+    let known_missing = routers.missing.len();
+    let read = routers.read::<Keys>(access, "keys").await;
+    // A router without that page responds with status 404.
+    let causes = routers
+        .missing
+        .iter()
+        .skip(known_missing)
+        .map(|router| router.cause.clone());
+    let causes = causes.chain(read.as_ref().err().map(|error| format!("{error:#}")));
+    for cause in causes.filter(|cause| !cause.contains("returned 404")) {
+        output::note(format!("warning: continuing without the use of keys ({cause})"));
     }
 
     // A key may be in use at any router, so a part of the list would mislead.
-    match routers.read(&args.access, "keys").await {
-        Ok(pages) if routers.missing.is_empty() => pages.iter().for_each(|(_, page)| report.keys.add(&page["keys"])),
-        Ok(pages) if pages.iter().any(|(_, page)| page["keys"] != json!([])) => {
-            report
-                .gaps
-                .push("The use of keys is unknown, because not every router has told it.".to_owned());
-        }
-        Ok(_) | Err(_) => {}
+    let keys = Vec::from_iter(read.into_iter().flatten().flat_map(|(_, page)| page.keys));
+    if routers.missing.is_empty() {
+        report.keys.add(keys);
+    } else if !keys.is_empty() {
+        let gap = "The use of keys is unknown, because not every router has told it.";
+        report.gaps.push(gap.to_owned());
     }
-    Ok(report)
 }

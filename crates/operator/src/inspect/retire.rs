@@ -3,9 +3,9 @@
 use anyhow::bail;
 use bytes::Bytes;
 use cairn_cli::{block_on, output};
+use cairn_router::pages::retire::Retired;
 use clap::Args;
 use http::Method;
-use serde_json::Value;
 
 use super::access::AccessArgs;
 use crate::author::Author;
@@ -31,17 +31,16 @@ pub struct RetireArgs {
 pub fn run(args: &RetireArgs) -> anyhow::Result<()> {
     let retired = block_on(retire(args))?;
     if args.json {
-        output::line(retired.to_string());
+        output::line(serde_json::to_string(&retired)?);
     } else {
-        let names = retired["names"].as_array().into_iter().flatten();
-        let names = Vec::from_iter(names.filter_map(Value::as_str)).join(", ");
+        let names = retired.names.join(", ");
         output::line(format!("retired {names}; requests now get status 404"));
     }
     Ok(())
 }
 
 /// The first response of a router that has known the model. A router that has started lately may not.
-async fn retire(args: &RetireArgs) -> anyhow::Result<Value> {
+async fn retire(args: &RetireArgs) -> anyhow::Result<Retired> {
     let query = url::form_urlencoded::Serializer::new(String::new())
         .append_pair("model", &args.model)
         .append_pair("author", &args.author.name())

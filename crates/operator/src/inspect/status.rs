@@ -14,7 +14,8 @@ use cairn_cli::{block_on, output};
 use cairn_proto::v1::{
     Finding, LockstepGroup, PoolSummary, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus,
 };
-use cairn_router::pool_summary_json;
+use cairn_router::pages::finding;
+use cairn_router::pages::fleet::Model;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -139,7 +140,7 @@ fn to_json(status: &StatusReply) -> Value {
         "cluster": status.cluster, "node": status.node, "leader": status.leader,
         "feature_level": status.feature_level, "feature_level_max": status.feature_level_max,
         "held_back_by": status.held_back_by,
-        "models": status.pools.iter().map(pool_summary_json).collect::<Value>(),
+        "models": Vec::from_iter(status.pools.iter().map(Model::from)),
         "members": members_json(&status.members),
         "configuration": configuration::to_json(status.configuration.as_ref()),
         "routers": configuration::routers_json(&status.routers),
@@ -149,13 +150,8 @@ fn to_json(status: &StatusReply) -> Value {
         "groups": status.groups.iter().map(|group| group_json(group, &status.workers)).collect::<Value>(),
         "stores": status.stores.iter().map(store_json).collect::<Value>(),
         "least_used": status.least_used.iter().map(|of| json!({"pool": of.pool, "engine_url": of.engine_url})).collect::<Value>(),
-        "findings": status.findings.iter().map(finding_json).collect::<Value>(),
+        "findings": Vec::from_iter(status.findings.iter().cloned().map(finding::Finding::from)),
     })
-}
-
-fn finding_json(found: &Finding) -> Value {
-    json!({"check": found.check, "severity": found.severity, "pool": found.pool, "worker": found.worker,
-        "problem": found.problem, "change": found.change, "router": found.router})
 }
 
 /// The subject of a router's finding.
@@ -208,14 +204,14 @@ fn print_models(pools: &[PoolSummary]) {
     let head = ["MODEL", "REQUESTS/MIN", "SLO ATTAINMENT", "REUSED", "ENGINES", "NEEDED"];
     let mut rows = vec![head.map(String::from).to_vec()];
     rows.extend(pools.iter().map(|pool| {
-        let shares = pool_summary_json(pool);
-        let percent = |key: &str| shares[key].as_f64().map(|share| format!("{:.1} %", 100.0 * share));
+        let shares = Model::from(pool);
+        let percent = |share: Option<f64>| share.map(|share| format!("{:.1} %", 100.0 * share));
         let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
         vec![
             pool.pool.clone(),
             pool.requests.to_string(),
-            or_dash(percent("slo_attainment")),
-            or_dash(percent("reused")),
+            or_dash(percent(shares.slo_attainment)),
+            or_dash(percent(shares.reused)),
             pool.engines.to_string(),
             or_dash(pool.engines_needed.map(|engines| engines.to_string())),
         ]

@@ -10,16 +10,16 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bytes::Bytes;
 use cairn_cli::{block_on, output};
+use cairn_router::pages::fleet::Fleet;
+use cairn_router::pages::queue::Queue;
 use clap::Args;
-use http::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::access::RouterAccess;
 use columns::Column;
-use fleet::{Fleet, LastMinute};
-use queue::{Queue, TREND_MS};
+use fleet::LastMinute;
+use queue::TREND_MS;
 
 /// Arguments of `cairn top`.
 #[derive(Args, Clone, Debug)]
@@ -53,10 +53,13 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("`{text}` is not a number of seconds from 0.5 to 3600"))
 }
 
-/// The data of one screen update.
+/// The data of one screen update. Its JSON is the output of `--json` without `--queue`.
+#[derive(Serialize)]
 struct Update {
+    #[serde(flatten)]
     fleet: Fleet,
     last_minute: LastMinute,
+    #[serde(skip)]
     queue: Queue,
 }
 
@@ -65,32 +68,25 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
     let router = block_on(args.router.access.live_routers(&args.router.router))?
         .up
         .swap_remove(0);
-    let (fleet, last_minute, queue) = read(&args, &router)?;
-    if args.json && args.queue {
-        output::line(queue.to_string());
-        return Ok(());
-    }
+    let mut first = read(&args, &router)?;
     if args.json {
-        let mut page = fleet;
-        if let Some(page) = page.as_object_mut() {
-            page.insert("last_minute".to_owned(), json!(last_minute));
-        }
-        output::line(page.to_string());
+        output::line(match args.queue {
+            true => serde_json::to_string(&first.queue)?,
+            false => serde_json::to_string(&first)?,
+        });
         return Ok(());
     }
-    let mut fleet = Fleet::parse(fleet)?;
-    let queue = Queue::parse(queue)?;
     if args.once {
-        fleet.workers.sort_by(|a, b| args.sort.compare(a, b));
-        let summary = format!("{}  {}", fleet.summary(&last_minute), fleet.view_problem());
-        output::line(summary.trim_end());
+        first.fleet.workers.sort_by(|a, b| args.sort.compare(a, b));
+        let summary = fleet::summary(&first.fleet, &first.last_minute);
+        output::line(format!("{summary}  {}", fleet::view_problem(&first.fleet)).trim_end());
         if args.queue {
-            let [pools, waiting] = queue.tables();
+            let [pools, waiting] = queue::tables(&first.queue);
             output::table(&pools);
             output::line("");
             output::table(&waiting);
         } else {
-            output::table(&columns::table(&fleet.workers));
+            output::table(&columns::table(&first.fleet.workers));
         }
         return Ok(());
     }
@@ -98,11 +94,6 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
         bail!("the standard output is not a terminal; use --once for a table or --json for the data");
     }
     let updates = read_repeatedly(args.clone(), router);
-    let first = Update {
-        fleet,
-        last_minute,
-        queue,
-    };
     screen::run(first, &updates, args.sort, args.queue).context("cannot draw on the terminal")
 }
 
@@ -112,13 +103,7 @@ fn read_repeatedly(args: TopArgs, mut router: String) -> mpsc::Receiver<Result<U
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(args.interval);
-            let update = read(&args, &router).and_then(|(fleet, last_minute, queue)| {
-                Ok(Update {
-                    fleet: Fleet::parse(fleet)?,
-                    last_minute,
-                    queue: Queue::parse(queue)?,
-                })
-            });
+            let update = read(&args, &router);
             if update.is_err()
                 && let Ok(mut routers) = block_on(args.router.access.probe_routers(&args.router.router))
             {
@@ -132,21 +117,17 @@ fn read_repeatedly(args: TopArgs, mut router: String) -> mpsc::Receiver<Result<U
     receiver
 }
 
-fn read(args: &TopArgs, router: &str) -> anyhow::Result<(Value, LastMinute, Value)> {
+fn read(args: &TopArgs, router: &str) -> anyhow::Result<Update> {
     let access = &args.router.access;
     block_on(async {
-        let get = async |path: &str| {
-            let url = format!("{router}/cairn/{path}");
-            access.request(Method::GET, &url, Bytes::new()).await
-        };
-        let mut fleet = get("fleet").await?;
-        let others = get("routers").await?;
-        if let (Some(page), Some(others)) = (fleet.as_object_mut(), others["routers"].as_array()) {
-            page.insert("other_routers".to_owned(), json!(others.len()));
-        }
-        let since = |ms| fleet["at_ms"].as_u64().unwrap_or_default().saturating_sub(ms);
-        let history = get(&format!("history?after={}", since(60_000))).await?;
-        let queue = get(&format!("queue?after={}", since(TREND_MS))).await?;
-        Ok((fleet, LastMinute::parse(&history), queue))
+        let fleet: Fleet = access.page(router, "fleet").await?;
+        let since = |ms| fleet.at_ms.saturating_sub(ms);
+        let history = access.page(router, &format!("history?after={}", since(60_000))).await?;
+        let queue = access.page(router, &format!("queue?after={}", since(TREND_MS))).await?;
+        Ok(Update {
+            fleet,
+            last_minute: LastMinute::of(&history),
+            queue,
+        })
     })
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use cairn_router::trial::{Page, Poll, Router};
 use futures::future::join_all;
 use http::Method;
@@ -127,9 +127,7 @@ impl<'a> Routers<'a> {
 
 async fn send(access: &AccessArgs, url: &str, poll: &Poll) -> anyhow::Result<Page> {
     let path = format!("{url}/cairn/trial");
-    let page = access
+    access
         .request(Method::POST, &path, serde_json::to_vec(poll)?.into())
-        .await?;
-    serde_json::from_value(page)
-        .with_context(|| format!("cannot read the response of {path}; use the router's release of Cairn"))
+        .await
 }

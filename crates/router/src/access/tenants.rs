@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use cairn_net::security::Secret;
 use hmac::{Hmac, KeyInit, Mac};
-use serde_json::{Value, json};
 use sha2::Sha256;
 
 use super::rule::{Access, Clients};
@@ -15,6 +14,7 @@ use crate::config::TenantConfig;
 use crate::config::tenant::{KeyHash, hash};
 use crate::error::ApiError;
 use crate::headers::sent_keys;
+use crate::pages::keys;
 
 /// A tenant with at least one valid key.
 #[derive(Clone)]
@@ -194,12 +194,16 @@ impl Tenants {
     }
 
     /// When each key was last used, and since when this router knows that.
-    pub(crate) fn key_uses(&self) -> Value {
+    pub(crate) fn key_uses(&self) -> Vec<keys::KeyUse> {
         let table = self.0.load();
         let describe = |(key, (at, used)): (&KeyHash, &(usize, Arc<KeyUse>))| {
             let tenant = &table.tenants[*at].config;
-            let last_s = Some(used.last_s.load(Ordering::Relaxed)).filter(|at| *at > 0);
-            json!({"tenant": tenant.name, "key": tenant.key_name(key), "last_used_s": last_s, "known_since_s": used.known_since_s})
+            keys::KeyUse {
+                tenant: tenant.name.clone(),
+                key: tenant.key_name(key),
+                last_used_s: Some(used.last_s.load(Ordering::Relaxed)).filter(|at| *at > 0),
+                known_since_s: used.known_since_s,
+            }
         };
         table.by_key.iter().map(describe).collect()
     }

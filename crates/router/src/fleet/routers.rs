@@ -6,23 +6,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::pages::routers::GoneRouter;
 use crate::trial::Router;
 
 /// A router has gone after this time without a frame. Routers send notes every two seconds.
 const GONE_AFTER: Duration = Duration::from_secs(5);
 /// More than an index relays the frames of.
 const ROUTERS_MAX: usize = 4_096;
-
-/// A router that sends no frames any more.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct GoneRouter {
-    /// The name by which the index knew it.
-    pub name: String,
-    /// Empty if it never named its address.
-    pub url: String,
-    /// The time since its last frame.
-    pub silent_s: u64,
-}
 
 /// The time of the latest frame and the URL, by router name.
 #[derive(Default)]

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -13,14 +12,7 @@ use crate::access::rule::Clients;
 use crate::access::tenants::Tenant;
 use crate::config::tenant::hash;
 use crate::config::{Config, PoolConfig, QueueConfig, TenantConfig};
-
-/// One digest for each kind of section.
-#[derive(Clone, Default, PartialEq, Debug, Serialize)]
-pub(crate) struct Digests {
-    tenants: String,
-    pools: String,
-    queue: String,
-}
+use crate::pages::configuration::Digests;
 
 impl Digests {
     pub(super) fn of(

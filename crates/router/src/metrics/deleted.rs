@@ -114,13 +114,9 @@ mod tests {
         let rows = metrics.traffic.rows(now, Period::SinceStart).rows;
         assert_eq!(rows.iter().map(|row| row.requests).sum::<u64>(), 5);
         for (period, requests) in [(None, 5), (Some(Duration::from_secs(120)), 1)] {
-            let report = metrics.savings.json(now, period);
-            let counts = report["accounts"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|account| account["requests"].as_u64().unwrap());
-            assert_eq!(counts.sum::<u64>(), requests, "{report}");
+            let report = metrics.savings.page(now, period);
+            let counts = report.accounts.iter().map(|account| account.requests);
+            assert_eq!(counts.sum::<u64>(), requests, "{report:?}");
         }
 
         drop(running);

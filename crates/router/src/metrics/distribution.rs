@@ -3,6 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use crate::pages::traffic::Bucket;
+
 use cairn_telemetry::metrics::LATENCY_SECONDS;
 use prometheus_client::metrics::histogram::exponential_buckets;
 
@@ -48,9 +50,6 @@ fn refine(coarse: impl Iterator<Item = f64>, from: f64) -> Vec<f64> {
     }
     bounds
 }
-
-/// A bucket's lower and upper bound in ms, and its count. The last bucket has no upper bound.
-pub(crate) type Bucket = (f64, Option<f64>, u64);
 
 /// The observations of one [`Latency`].
 #[derive(Clone, Default)]

@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::latency::Latencies;
 use crate::metrics::Metrics;
+use crate::pages::history::{Counts, Sample, Samples};
 
 /// Time between two samples.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
@@ -28,41 +27,6 @@ struct Kept {
     samples: VecDeque<Sample>,
     /// The counters at the last sample.
     before: Counts,
-}
-
-/// Counters of prompt tokens and requests.
-#[derive(Clone, Copy, Default, Serialize)]
-struct Counts {
-    /// All responses, and the responses that count as [`Metrics::failed`].
-    requests: u64,
-    failures: u64,
-    /// Prompt tokens of all decisions.
-    prompt_tokens: u64,
-    /// Prompt tokens that the chosen worker had cached, by the router's view.
-    predicted_tokens: u64,
-    /// Prompt tokens of responses whose engine reported how many were cached.
-    reported_prompt_tokens: u64,
-    /// The part of `reported_prompt_tokens` that was cached.
-    reported_cached_tokens: u64,
-    /// The part of `reported_prompt_tokens` that the router had predicted as cached.
-    reported_predicted_tokens: u64,
-    /// Requests with an SLO, and requests that have met every SLO.
-    target_requests: u64,
-    requests_in_time: u64,
-}
-
-/// The measurements of one [`STEP`].
-#[derive(Clone, Copy, Serialize)]
-struct Sample {
-    /// End of the step in ms since the Unix epoch.
-    at_ms: u64,
-    in_flight: usize,
-    #[serde(flatten)]
-    counts: Counts,
-    ttft_p50_ms: Option<f64>,
-    ttft_p95_ms: Option<f64>,
-    tpot_p50_ms: Option<f64>,
-    tpot_p95_ms: Option<f64>,
 }
 
 impl History {
@@ -124,10 +88,17 @@ impl History {
     }
 
     /// All samples after `after_ms`, oldest first.
-    pub(crate) fn to_json(&self, after_ms: u64) -> Value {
+    pub(crate) fn page(&self, after_ms: u64) -> Samples {
         let kept = self.kept.lock();
-        let samples: Vec<&Sample> = kept.samples.iter().filter(|sample| sample.at_ms > after_ms).collect();
-        json!({ "step_ms": u64::try_from(STEP.as_millis()).unwrap_or(u64::MAX), "samples": samples })
+        Samples {
+            step_ms: u64::try_from(STEP.as_millis()).unwrap_or(u64::MAX),
+            samples: kept
+                .samples
+                .iter()
+                .filter(|sample| sample.at_ms > after_ms)
+                .copied()
+                .collect(),
+        }
     }
 }
 
@@ -150,19 +121,17 @@ mod tests {
         history.add_ttft(Duration::from_millis(20));
         history.push(5_000, 3, tokens(100));
         history.push(10_000, 0, tokens(150));
-        let all = history.to_json(0);
-        assert_eq!(all["samples"][0]["requests"], 2);
-        assert_eq!(all["samples"][0]["failures"], 1);
+        let [first, second] = history.page(0).samples[..] else {
+            panic!()
+        };
+        assert_eq!((first.counts.requests, first.counts.failures), (2, 1));
         assert!(
-            all["samples"][0]["ttft_p50_ms"]
-                .as_f64()
-                .is_some_and(|ms| (18.0..22.0).contains(&ms)),
-            "{all}"
+            first.ttft_p50_ms.is_some_and(|ms| (18.0..22.0).contains(&ms)),
+            "{first:?}"
         );
-        assert_eq!(all["samples"][1]["failures"], 0);
-        assert_eq!(all["samples"][1]["prompt_tokens"], 50);
-        assert_eq!(all["samples"][1]["ttft_p95_ms"], Value::Null);
-        assert_eq!(history.to_json(5_000)["samples"].as_array().map(Vec::len), Some(1));
+        assert_eq!((second.counts.failures, second.counts.prompt_tokens), (0, 50));
+        assert_eq!(second.ttft_p95_ms, None);
+        assert_eq!(history.page(5_000).samples.len(), 1);
     }
 
     #[test]
@@ -171,8 +140,7 @@ mod tests {
         for at in 1..=SAMPLES_MAX as u64 + 10 {
             history.push(at, 0, tokens(0));
         }
-        let all = history.to_json(0);
-        assert_eq!(all["samples"].as_array().map(Vec::len), Some(SAMPLES_MAX));
-        assert_eq!(all["samples"][0]["at_ms"], 11);
+        let samples = history.page(0).samples;
+        assert_eq!((samples.len(), samples[0].at_ms), (SAMPLES_MAX, 11));
     }
 }

@@ -20,8 +20,8 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
 
+use crate::pages::savings as page;
 use computed::{Computed, ComputedFamilies};
 use engines::EngineCounters;
 use past::{Moment, Past, Totals};
@@ -178,22 +178,21 @@ impl Account {
     }
 
     /// The increase of the counters since `before`.
-    fn json(&self, before: &Totals) -> Value {
+    fn row(&self, before: &Totals) -> page::Account {
         let counted = self.totals().since(before);
-        let by_tier: BTreeMap<&str, u64> = TIERS.into_iter().zip(counted.tier_tokens).collect();
-        json!({
-            "pool": self.pool(),
-            "tenant": self.tenant(),
-            "requests": counted.requests,
-            "prompt_tokens": counted.prompt_tokens,
-            "saved_tokens": counted.saved_tokens,
-            "assumed_tokens": counted.assumed_tokens,
-            "saved_seconds": counted.saved_seconds,
-            "prefill_seconds": counted.prefill_seconds,
-            "computed": counted.computed.to_json(),
-            "output_tokens": counted.output_tokens,
-            "saved_tokens_by_tier": by_tier,
-        })
+        page::Account {
+            pool: self.pool().to_owned(),
+            tenant: self.tenant().to_owned(),
+            requests: counted.requests,
+            prompt_tokens: counted.prompt_tokens,
+            saved_tokens: counted.saved_tokens,
+            assumed_tokens: counted.assumed_tokens,
+            saved_seconds: counted.saved_seconds,
+            prefill_seconds: counted.prefill_seconds,
+            computed: counted.computed.rows(),
+            output_tokens: counted.output_tokens,
+            saved_tokens_by_tier: TIERS.into_iter().map(str::to_owned).zip(counted.tier_tokens).collect(),
+        }
     }
 }
 
@@ -384,7 +383,7 @@ impl Savings {
     }
 
     /// Everything since the router's start, or in the last `period` as exactly as the kept snapshots allow.
-    pub(crate) fn json(&self, now: Instant, period: Option<Duration>) -> Value {
+    pub(crate) fn page(&self, now: Instant, period: Option<Duration>) -> page::Savings {
         let past = self.past.lock();
         let from = period.and_then(|period| past.closest(now, period));
         let zero = Totals::default();
@@ -392,29 +391,33 @@ impl Savings {
             from.and_then(|from| from.accounts.get(&account.number))
                 .unwrap_or(&zero)
         };
-        let accounts = Vec::from_iter(self.accounts().iter().map(|account| account.json(before(account))));
+        let accounts = Vec::from_iter(self.accounts().iter().map(|account| account.row(before(account))));
         let engines = self.engines.by_pool();
         let mut pools: Vec<_> = engines.iter().collect();
         pools.sort();
-        let engines: Vec<Value> = pools
+        let engines = pools
             .into_iter()
             .map(|(pool, [queried, cached])| {
                 let before = from
                     .and_then(|from| from.engines.get(pool))
                     .copied()
                     .unwrap_or_default();
-                json!({"pool": pool, "queried_tokens": queried - before[0], "cached_tokens": cached - before[1]})
+                page::Engines {
+                    pool: pool.clone(),
+                    queried_tokens: queried - before[0],
+                    cached_tokens: cached - before[1],
+                }
             })
             .collect();
         let seconds = now.duration_since(from.map_or(self.started, |from| from.at)).as_secs();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        json!({
-            "since_unix_s": now.as_secs().saturating_sub(seconds),
-            "seconds": seconds,
-            "accounts": accounts,
-            "engines": engines,
-            "peers": self.peers.json(from.map(|from| &from.peers)),
-        })
+        page::Savings {
+            since_unix_s: now.as_secs().saturating_sub(seconds),
+            seconds,
+            accounts,
+            engines,
+            peers: self.peers.rows(from.map(|from| &from.peers)),
+        }
     }
 }
 
@@ -453,10 +456,9 @@ mod tests {
         });
         assert!(Arc::ptr_eq(&account, &savings.account("m", "a")));
         savings.account("m", "b");
-        let json = savings.json(Instant::now(), None);
-        assert_eq!(json["accounts"][0]["saved_tokens"], 1_500);
-        assert_eq!(json["accounts"][0]["assumed_tokens"], 900);
-        assert_eq!(json["accounts"][1]["tenant"], "b");
+        let accounts = savings.page(Instant::now(), None).accounts;
+        assert_eq!((accounts[0].saved_tokens, accounts[0].assumed_tokens), (1_500, 900));
+        assert_eq!(accounts[1].tenant, "b");
     }
 
     #[test]
@@ -478,14 +480,13 @@ mod tests {
         savings.account("m", "b").add(used);
         let now = start + minutes(120);
         let report = |period| {
-            let json = savings.json(now, period);
-            let requests = |at: usize| json["accounts"][at]["requests"].as_u64().unwrap();
-            (json["seconds"].as_u64().unwrap(), requests(0), requests(1))
+            let page = savings.page(now, period);
+            (page.seconds, page.accounts[0].requests, page.accounts[1].requests)
         };
-        let computed = |period| savings.json(now, period)["accounts"][0]["computed"][0].clone();
-        assert_eq!(computed(None)["tokens"], 180);
-        assert_eq!(computed(Some(minutes(65)))["tokens"], 90);
-        assert_eq!(computed(None)["cause"], "evicted");
+        let computed = |period| savings.page(now, period).accounts[0].computed[0].clone();
+        assert_eq!(computed(None).tokens, 180);
+        assert_eq!(computed(Some(minutes(65))).tokens, 90);
+        assert_eq!(computed(None).cause, "evicted");
         assert_eq!(report(None), (7_200, 2, 1));
         assert_eq!(report(Some(minutes(65))), (3_600, 1, 1));
         assert_eq!(report(Some(minutes(1_440))), (7_200, 2, 1));

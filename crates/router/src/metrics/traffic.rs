@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
-use serde::Serialize;
 
 use super::deleted::{DELETED, Existing, Unused};
-use super::distribution::{Bucket, Distribution, Latency};
+use super::distribution::{Distribution, Latency};
 use super::targets::Outcome;
+use crate::pages::traffic::{Row, Table};
 
 /// Maximum number of groups, of at most 5 kB each. Further requests count for the pool [`OTHER`].
 const GROUPS_MAX: usize = 20_000;
@@ -154,31 +154,6 @@ pub(crate) enum Period {
     SinceStart,
 }
 
-/// The figures of a group, for operators.
-#[derive(Serialize, Debug)]
-pub(crate) struct Row {
-    pub pool: String,
-    pub class: String,
-    pub tenant: String,
-    pub is_batch: bool,
-    pub requests: u64,
-    pub failed: u64,
-    pub invalid: u64,
-    pub input_tokens: u64,
-    pub output_tokens: u64,
-    pub slo_requests: u64,
-    pub slo_met: u64,
-    pub ttft_p50_ms: Option<f64>,
-    pub ttft_p95_ms: Option<f64>,
-    pub tpot_p50_ms: Option<f64>,
-    pub tpot_p95_ms: Option<f64>,
-    pub duration_p50_ms: Option<f64>,
-    pub duration_p95_ms: Option<f64>,
-    /// Unlike quantiles, these can be added up over rows and routers.
-    pub ttft_buckets: Vec<Bucket>,
-    pub tpot_buckets: Vec<Bucket>,
-}
-
 impl Row {
     fn new(group: &Group, counts: &Counts) -> Self {
         let ms = |latency, share| {
@@ -207,13 +182,6 @@ impl Row {
             tpot_buckets: counts.latency(Latency::Tpot).used_buckets(Latency::Tpot),
         }
     }
-}
-
-/// The rows of all groups that had requests in the last `seconds`.
-#[derive(Serialize, Debug)]
-pub(crate) struct Table {
-    pub seconds: u64,
-    pub rows: Vec<Row>,
 }
 
 /// All groups.

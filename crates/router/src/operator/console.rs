@@ -22,6 +22,7 @@ use crate::metrics::history::STEP;
 use crate::metrics::traffic::Period;
 use crate::operator::recent::now_ms;
 use crate::operator::{Operator, pool_summaries, queue_page};
+use crate::pages::to_json;
 use crate::pipeline::choose::explain::worker_name;
 
 /// Largest age of the page of workers.
@@ -90,15 +91,15 @@ pub(crate) fn has(path: &str) -> bool {
 /// The JSON of one of the [`PATHS`].
 pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> Result<Bytes, ApiError> {
     let recent = &operator.recent;
-    let value = match path {
+    let page = match path {
         "/cairn/fleet" => {
             no_parameters(query)?;
             return operator.page(fleet).await;
         }
-        "/cairn/history" => operator.history.to_json(number(query, "after")?.unwrap_or(0)),
+        "/cairn/history" => to_json(&operator.history.page(number(query, "after")?.unwrap_or(0))),
         "/cairn/queue" => {
             let after_ms = number(query, "after")?.unwrap_or(0);
-            let page = move |operator: &Operator| queue_page::to_json(operator, now_ms(), after_ms);
+            let page = move |operator: &Operator| to_json(&queue_page::make(operator, now_ms(), after_ms));
             operator.page(page).await?
         }
         "/cairn/traffic" => {
@@ -106,16 +107,15 @@ pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> 
                 None | Some(0) => Period::Recent,
                 Some(_) => Period::SinceStart,
             };
-            let page = move |operator: &Operator| json!(operator.metrics.traffic.rows(Instant::now(), period));
-            let mut page = operator.page(page).await?;
-            page["router"] = json!(operator.name);
-            page
+            let page =
+                move |operator: &Operator| operator.with_name(operator.metrics.traffic.rows(Instant::now(), period));
+            operator.page(page).await?
         }
         "/cairn/events" => {
             no_parameters(query)?;
             let mut page = recent.events.to_json();
             page["history"] = json!([changes::by_operators(operator), changes::of_index(operator)].concat());
-            page
+            page.to_string()
         }
         "/cairn/prefixes" => {
             let limit = number(query, "limit")?.map_or(PREFIXES_DEFAULT, |n| usize::try_from(n).unwrap_or(usize::MAX));
@@ -123,14 +123,14 @@ pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> 
                 let message = format!("limit must be 1 to {PREFIXES_MAX}");
                 return Err(ApiError::invalid("invalid_value", message).at("limit"));
             }
-            prefixes(operator, limit)
+            prefixes(operator, limit).to_string()
         }
         _ => {
             no_parameters(query)?;
-            members::to_json(operator).await
+            members::to_json(operator).await.to_string()
         }
     };
-    Ok(value.to_string().into())
+    Ok(page.into())
 }
 
 pub(crate) fn fleet(operator: &Operator) -> Bytes {
@@ -138,7 +138,7 @@ pub(crate) fn fleet(operator: &Operator) -> Bytes {
     match &*page {
         Some((made, bytes)) if made.elapsed() < FLEET_MAX_AGE => bytes.clone(),
         Some(_) | None => {
-            let bytes = fleet_page::make(operator, now_ms());
+            let bytes = Bytes::from(to_json(&fleet_page::make(operator, now_ms())));
             *page = Some((Instant::now(), bytes.clone()));
             bytes
         }

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_index::Role;
 use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
-use serde_json::{Value, json};
 
 use crate::config::QueueConfig;
 use crate::fleet::pool::Pool;
 use crate::metrics::PoolLabel;
 use crate::metrics::queue::{PoolReason, PoolRole, PoolTime};
 use crate::operator::Operator;
+use crate::pages::fleet::RoleSupply;
+use crate::pages::queue::{self as page, Needed, NeededByRole, Waiting};
 
 pub(crate) fn of(operator: &Operator, pool: &str) -> Demand {
     operator.routing.lock().demand(operator.routing.now(), pool)
@@ -36,15 +37,6 @@ pub(crate) fn engines(demand: &Demand) -> (usize, usize) {
     (engines, (needed.ceil() as usize).saturating_sub(engines))
 }
 
-/// The engines of one role of a pool that disaggregates requests.
-#[derive(serde::Serialize)]
-pub(crate) struct RoleSupply {
-    role: &'static str,
-    /// Engines that take requests.
-    engines: usize,
-    needed: f64,
-}
-
 impl RoleSupply {
     fn missing(&self) -> usize {
         (self.needed.ceil() as usize).saturating_sub(self.engines)
@@ -61,7 +53,11 @@ pub(crate) fn by_role(demand: &Demand, pool: &Pool) -> Vec<RoleSupply> {
         // A DP group is one engine.
         let engines = of_role.map(|worker| worker.group().map_or(&worker.engine.url, |group| &group.servers[0]));
         let engines = BTreeSet::from_iter(engines).len();
-        RoleSupply { role, engines, needed }
+        RoleSupply {
+            role: role.into(),
+            engines,
+            needed,
+        }
     };
     let needs = engines_by_role(demand).into_iter().flatten();
     ["prefill", "decode"].into_iter().zip(needs).map(supply).collect()
@@ -106,26 +102,29 @@ pub(crate) fn targets_out_of_reach(demand: &Demand, queue: &QueueConfig, pool: &
     first_token.into_iter().chain(output_token).collect()
 }
 
-/// The queue of a pool for the status.
-pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
+/// The queue and the demand of a pool, for operators' pages.
+pub(crate) fn for_pages(operator: &Operator, pool: &Pool) -> page::Demand {
     let demand = of(operator, &pool.name);
     let [compute, working_set] = demand.engines_needed();
     let (engines, missing) = engines(&demand);
-    json!({
-        "engines": engines,
-        "engines_missing": missing,
-        "remedy": engines_to_add(&demand, pool),
-        "waiting": {"engines_busy": demand.waiting_for_engines, "working_set": demand.waiting_for_working_set},
-        "bytes": demand.bytes,
-        "longest_wait_ms": demand.longest_wait.0 / 1_000,
-        "saturation": demand.saturation(),
-        "engines_needed": {"compute": compute, "working_set": working_set},
-        "engines_needed_by_role": engines_by_role(&demand).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
-        "is_sized_for_targets": demand.for_targets.is_some(),
-        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.cluster.live.queue(), pool),
-        "working_set_tokens": demand.working_set_tokens,
-        "working_set_limit": demand.working_set_limit,
-    })
+    page::Demand {
+        engines,
+        engines_missing: missing,
+        remedy: engines_to_add(&demand, pool),
+        waiting: Waiting {
+            engines_busy: demand.waiting_for_engines,
+            working_set: demand.waiting_for_working_set,
+        },
+        bytes: demand.bytes,
+        longest_wait_ms: demand.longest_wait.0 / 1_000,
+        saturation: demand.saturation(),
+        engines_needed: Needed { compute, working_set },
+        engines_needed_by_role: engines_by_role(&demand).map(|[prefill, decode]| NeededByRole { prefill, decode }),
+        is_sized_for_targets: demand.for_targets.is_some(),
+        targets_out_of_reach: targets_out_of_reach(&demand, &operator.cluster.live.queue(), pool),
+        working_set_tokens: demand.working_set_tokens,
+        working_set_limit: demand.working_set_limit,
+    }
 }
 
 /// Sets the gauges of all known pools, including pools without engines.

@@ -7,12 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use cairn_index::WorkerId;
 use cairn_routing::{DrainPhase, Micros};
 use http::{HeaderMap, StatusCode};
-use serde_json::{Value, json};
 
 use crate::access::operator_auth::is_proxied;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::operator::Operator;
+use crate::pages::drain::Progress;
 
 /// Longest time for which conversations stay on a draining engine: a day.
 const SECONDS_MAX: i64 = 86_400;
@@ -53,7 +53,7 @@ pub(crate) fn is_about_itself(operator: &Operator, query: &str, headers: &Header
 }
 
 /// The phase of the slowest worker, and the sums of all.
-pub(crate) fn progress(operator: &Operator, query: &str, peer: SocketAddr) -> Result<Value, ApiError> {
+pub(crate) fn progress(operator: &Operator, query: &str, peer: SocketAddr) -> Result<Progress, ApiError> {
     let (subject, time_left) = parse(query, peer)?;
     let fleet = operator.cluster.fleet();
     let workers = fleet.workers().map(|(_, worker)| worker);
@@ -81,7 +81,11 @@ pub(crate) fn progress(operator: &Operator, query: &str, peer: SocketAddr) -> Re
         requests += u64::from(progress.requests);
     }
     operator.routing.want_frame();
-    Ok(json!({"phase": phase.as_str(), "conversations": conversations, "requests": requests}))
+    Ok(Progress {
+        phase: phase.into(),
+        conversations,
+        requests,
+    })
 }
 
 /// The workers, plus the group of each API server whose ranks are all in `workers`. A group stops when any server of

@@ -1,30 +1,26 @@
-//! The operator endpoints: metrics, status, recent decisions and explanations.
+//! The operator endpoints: their paths, metrics, recent decisions and explanations.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_index::{IndexState, Reach, WorkerId};
-use cairn_routing::{BreakerState, Condition, Load, Status};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
 use crate::api::Endpoint;
 use crate::error::ApiError;
-use crate::fleet::engines::Health;
-use crate::fleet::pool::{Pool, variants_of};
-use crate::fleet::store_check::StoreCheck;
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
-use crate::operator::{console, drain, findings, record, retire, trial};
+use crate::operator::{console, drain, findings, record, retire, status_page, trial};
+use crate::pages::keys::Keys;
+use crate::pages::revisions::Revisions;
+use crate::pages::routers::Identity;
+use crate::pages::to_json;
 use crate::pipeline::choose::decisions::{AnyId, DecisionFilter};
 use crate::pipeline::choose::explain::{Misses, explain};
-use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead, policy_by_name};
 use crate::proxy::client_body::ClientBody;
 use crate::proxy::response::{self, ResponseBody};
-use crate::tokenize::PoolTokenizer;
 
 /// Requests debug headers in the response.
 const DEBUG_HEADER: HeaderName = HeaderName::from_static("x-cairn-debug");
@@ -73,16 +69,15 @@ pub(crate) async fn serve(
         return not_allowed();
     }
     match (parts.uri.path(), &parts.method) {
-        _ if is_drain => match drain::progress(operator, query, peer) {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
+        _ if is_drain => json_or_error(drain::progress(operator, query, peer).map(|page| to_json(&page))),
         (path, &Method::GET) if console::has(path) => json_or_error(console::serve(operator, path, query).await),
-        ("/cairn/status", &Method::GET) => json_or_error(operator.page(|operator| status(operator).to_string()).await),
-        ("/cairn/savings", &Method::GET) => json_or_error(savings(operator, query).map(|value| value.to_string())),
-        ("/cairn/keys", &Method::GET) => json_or_error(operator.page(|operator| keys(operator).to_string()).await),
-        ("/cairn/routers", &Method::GET) => response::json(StatusCode::OK, routers(operator).to_string()),
-        ("/cairn/revisions", &Method::GET) => response::json(StatusCode::OK, revisions(operator).to_string()),
+        ("/cairn/status", &Method::GET) => {
+            json_or_error(operator.page(|operator| to_json(&status_page::make(operator))).await)
+        }
+        ("/cairn/savings", &Method::GET) => json_or_error(savings(operator, query)),
+        ("/cairn/keys", &Method::GET) => json_or_error(operator.page(keys).await),
+        ("/cairn/routers", &Method::GET) => response::json(StatusCode::OK, to_json(&routers(operator))),
+        ("/cairn/revisions", &Method::GET) => response::json(StatusCode::OK, revisions(operator)),
         ("/cairn/decisions", &Method::GET) => json_or_error(decisions(operator, query).await),
         ("/cairn/record", &Method::POST) => match Box::pin(record::serve(operator, body)).await {
             Ok(page) => response::json(StatusCode::OK, page),
@@ -92,7 +87,11 @@ pub(crate) async fn serve(
             Ok(page) => response::json(StatusCode::OK, page),
             Err(error) => response::error(&error),
         },
-        ("/cairn/retire", &Method::POST) => json_or_error(Box::pin(retire::serve(operator, query)).await),
+        ("/cairn/retire", &Method::POST) => json_or_error(
+            Box::pin(retire::serve(operator, query))
+                .await
+                .map(|page| to_json(&page)),
+        ),
         ("/cairn/explain", &Method::POST) => json_or_error(explain_request(operator, parts, body).await),
         (path, method) => response::error(&ApiError::new(
             StatusCode::NOT_FOUND,
@@ -155,32 +154,33 @@ pub(crate) fn update_gauges(operator: &Operator) {
         .set(i64::try_from(reservations).unwrap_or(i64::MAX));
 }
 
-fn savings(operator: &Operator, query: &str) -> Result<Value, ApiError> {
+fn savings(operator: &Operator, query: &str) -> Result<String, ApiError> {
     let period = console::number(query, "since_s")?.map(Duration::from_secs);
-    let mut page = operator.metrics.savings.json(Instant::now(), period);
-    page["router"] = json!(operator.name);
-    Ok(page)
+    Ok(operator.with_name(operator.metrics.savings.page(Instant::now(), period)))
 }
 
 /// This router, and the others that it hears of through the index.
-fn routers(operator: &Operator) -> Value {
+fn routers(operator: &Operator) -> Identity {
     let mut others = operator.cluster.routers.list(Instant::now());
     others.retain(|other| other.name != operator.name);
-    json!({
-        "gone": operator.cluster.routers.gone(Instant::now()),
-        "router": operator.name,
-        "url": operator.url.get(),
-        "has_index": !operator.config.index.is_empty(),
-        "routers": (operator.cluster.view().state() == cairn_routing::ViewState::Current).then_some(others),
-    })
+    Identity {
+        gone: operator.cluster.routers.gone(Instant::now()),
+        router: operator.name.clone(),
+        url: operator.url.get().cloned(),
+        has_index: !operator.config.index.is_empty(),
+        routers: (operator.cluster.view().state() == cairn_routing::ViewState::Current).then_some(others),
+    }
 }
 
-fn keys(operator: &Operator) -> Value {
-    json!({"router": operator.name, "keys": operator.preparer.tenants.key_uses()})
+fn keys(operator: &Operator) -> String {
+    let keys = operator.preparer.tenants.key_uses();
+    operator.with_name(Keys { keys })
 }
 
-fn revisions(operator: &Operator) -> Value {
-    json!({"router": operator.name, "revisions": operator.recent.revisions.lock().all()})
+fn revisions(operator: &Operator) -> String {
+    let all = operator.recent.revisions.lock().all();
+    let revisions = all.into_iter().map(Into::into).collect();
+    operator.with_name(Revisions { revisions })
 }
 
 async fn decisions(operator: &Arc<Operator>, query: &str) -> Result<String, ApiError> {
@@ -317,212 +317,6 @@ fn explain_options(query: &str) -> Result<ExplainOptions, ApiError> {
         }
     }
     Ok(options)
-}
-
-/// What the routing core knows of a worker.
-struct RoutingState {
-    load: Load,
-    breaker: Option<BreakerState>,
-    condition: Condition,
-    /// Routing learns of a pause a moment after the health checks. Requests follow what routing knows.
-    is_asleep: bool,
-    slots: Option<u32>,
-    depth: Option<u32>,
-    is_lent: bool,
-}
-
-impl RoutingState {
-    fn of(routing: Status<'_>, worker: WorkerId) -> Self {
-        Self {
-            load: routing.load(worker),
-            breaker: routing.breaker(worker),
-            condition: routing.condition(worker),
-            is_asleep: routing.worker(worker).is_some_and(|facts| facts.asleep),
-            slots: routing.slots(worker),
-            depth: routing.depth(worker),
-            is_lent: routing.is_lent(worker),
-        }
-    }
-}
-
-/// The state of the router, the view, the pools and the workers.
-pub(crate) fn status(operator: &Operator) -> Value {
-    let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
-    // Read together, because `cairn doctor` compares the digest with the digests of index nodes at the same log entry.
-    let (applied_seqs, applied, digest) = {
-        let index = view.index();
-        let sources = index.registry().sources.values();
-        let seqs: HashMap<String, u64> = sources.map(|source| (source.name.clone(), source.seq.0)).collect();
-        (seqs, view.applied(), index.digest().0)
-    };
-    // Requests need the lock, so the JSON is made afterwards.
-    let locked = operator.routing.lock();
-    let routing = locked.status();
-    let states = Vec::from_iter(fleet.workers().map(|(_, worker)| RoutingState::of(routing, worker.id)));
-    let reservations = routing.reservations();
-    drop(locked);
-    let workers: Vec<Value> = fleet
-        .workers()
-        .zip(states)
-        .map(|((pool, worker), state)| {
-            let RoutingState {
-                load,
-                condition,
-                is_asleep,
-                ..
-            } = state;
-            let health = match worker.engine.health() {
-                Health::Healthy => "healthy",
-                Health::Unhealthy => "unhealthy",
-                Health::Unknown => "unknown",
-            };
-            let breaker = state.breaker.map(|state| format!("{state:?}").to_lowercase());
-            let ineligible_reason = match (health, worker.draining, breaker.as_deref()) {
-                _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
-                ("healthy", false, _) if is_asleep => Some("asleep"),
-                ("healthy", false, _) if condition.stalled.is_some() => Some("stalled"),
-                ("healthy", false, _) if condition.has_failed_sibling => Some("sibling failed"),
-                ("healthy", false, Some("open")) => Some("breaker open"),
-                ("healthy", false, _) => None,
-                ("healthy", true, _) => Some("draining"),
-                (unfit, _, _) => Some(unfit),
-            };
-            json!({
-                "worker": worker.name(),
-                "id": worker.id.0,
-                "engine_url": worker.spec.engine_url,
-                "rank": worker.spec.rank,
-                "group": worker.group().map(|group| &group.name),
-                "eligible": ineligible_reason.is_none(),
-                "why_not": ineligible_reason,
-                "pool": pool.name,
-                "source": worker.source,
-                "applied_seq": applied_seqs.get(&worker.source),
-                "role": format!("{:?}", worker.spec.role).to_lowercase(),
-                "health": health,
-                "health_check_failure": worker.engine.check_failure(),
-                "slowdown": condition.slowdown,
-                "max_num_seqs": state.slots,
-                "prefill_depth": state.depth,
-                "lent": state.is_lent,
-                "max_model_len": worker.engine.max_model_len(),
-                "draining": worker.draining,
-                "claim": worker.sync_state_name(condition),
-                "incarnation": worker.incarnation,
-                "breaker": breaker,
-                "in_flight": load.in_flight(),
-                "own_requests": load.own.requests,
-                "waiting_transfers": load.own.transferring,
-                "other_requests": load.others.requests,
-                "unexplained": load.unexplained_running + load.unexplained_waiting,
-                "adapters": worker.adapters,
-            })
-        })
-        .collect();
-    let names = fleet.names_by_pool();
-    let pools: Vec<Value> = fleet
-        .pools
-        .iter()
-        .map(|pool| {
-            let policy = pool_policy(&operator.config, pool);
-            let tokenizers = variants_of(pool)
-                .iter()
-                .map(|of| (operator.preparer.tokenizers.of(of), of));
-            let tokenizers: Vec<_> = tokenizers.collect();
-            let status = |(tokenizer, of): &(Arc<PoolTokenizer>, &Arc<Pool>)| match tokenizers.len() {
-                1 => tokenizer.status(&of.engine_types),
-                _ => format!(
-                    "for {} workers: {}",
-                    of.workers.len(),
-                    tokenizer.status(&of.engine_types)
-                ),
-            };
-            let is_loaded = tokenizers.iter().all(|(tokenizer, _)| tokenizer.is_loaded());
-            let mut differing = Vec::new();
-            for kind in tokenizers
-                .iter()
-                .flat_map(|(tokenizer, of)| tokenizer.differing(&of.engine_types))
-            {
-                if !differing.contains(&kind) {
-                    differing.push(kind);
-                }
-            }
-            json!({
-                "pool": pool.name,
-                "models": pool.models,
-                "names": names.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice),
-                "queue": crate::operator::demand::to_json(operator, pool),
-                "block_size": pool.block_size.tokens(),
-                "max_model_len": pool.max_model_len,
-                "policy": match operator.passes_through(pool) {
-                    true => crate::PASS_THROUGH.to_owned(),
-                    false => policy.map_or_else(|error| error, |policy| policy.name().to_string()),
-                },
-                "in_trial": operator.preparer.trials.running(&pool.name, Instant::now()).is_some(),
-                "tokenizer": tokenizers.iter().map(status).collect::<Vec<_>>().join(". "),
-                "tokenizer_loaded": is_loaded,
-                "tokenizer_loading": !is_loaded && !tokenizers.iter().any(|(tokenizer, _)| tokenizer.is_missing()),
-                "tokens_differ": differing,
-            })
-        })
-        .collect();
-    let mut status = json!({
-        "router": &operator.name,
-        "host": &operator.host,
-        "release": cairn_telemetry::RELEASE,
-        "configuration": findings::configuration::to_json(operator),
-        "draining": operator.admission.is_draining(),
-        "in_flight": operator.admission.in_flight(),
-        "reservations": reservations,
-        "config_warnings": cairn_telemetry::ConfigWarning::all(),
-        "view": {
-            "state": format!("{:?}", view.state()).to_lowercase(),
-            "node": view.node(),
-            "applied_index": applied,
-            "digest": format!("{digest:016x}"),
-            "age_ms": view.age_ms(),
-        },
-        "findings": findings::to_json(operator),
-        "training": operator.config.training.enabled,
-        "pools": null,
-        "workers": null,
-        "stores": stores(&view.index(), operator.cluster.store_check()),
-        "savings": operator.metrics.savings.json(Instant::now(), None),
-    });
-    // `json!` would copy the lists.
-    status["pools"] = pools.into();
-    status["workers"] = workers.into();
-    status
-}
-
-/// The stores of KV chunks that workers can read.
-fn stores(index: &IndexState, check: &StoreCheck) -> Vec<Value> {
-    let registry = index.registry();
-    let stores = registry.workers.values().filter(|worker| worker.is_store());
-    let described = stores.filter_map(|worker| {
-        let source = registry.sources.get(&worker.source)?;
-        let id = source.holders.first()?;
-        let holder = &registry.holders.get(id)?.spec;
-        let host = match &holder.reach {
-            Reach::Host(host) => Some(host),
-            Reach::Worker | Reach::Pool => None,
-        };
-        let evidence = check.evidence(source.worker, source.incarnation);
-        Some(json!({
-            "store": worker.spec.directory().map_or(&worker.spec.engine_url, |_| &source.name),
-            "pool": worker.pool,
-            "kind": worker.spec.description.kind_text(),
-            "tier": format!("{:?}", holder.tier).to_lowercase(),
-            "host": host,
-            "chunk_tokens": holder.fetch_unit,
-            "chunks": index.residency().holder_blocks(*id),
-            "source": source.name,
-            "applied_seq": source.seq.0,
-            "sync_state": source.effective_sync_state().as_str(),
-            "detected_chunks": evidence.detected.map(|rule| rule.to_string()),
-        }))
-    });
-    described.collect()
 }
 
 #[cfg(test)]

@@ -37,13 +37,13 @@ use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
 use cairn_routing::Condition;
 use cairn_routing::thresholds::FAULTS_AMONG;
 use prometheus_client::metrics::counter::Counter;
-use serde_json::{Value, json};
 
 use crate::config::{Config, QueueConfig};
 use crate::fleet::Fleet;
 use crate::fleet::pool::{Group, Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
 use crate::operator::{Operator, credentials};
+use crate::pages::finding as page;
 use list::{ERROR, Findings, NOTE, WARNING};
 
 /// Time between two notes to the index.
@@ -120,12 +120,12 @@ fn described_groups(fleet: &Fleet) -> Vec<LockstepGroup> {
 }
 
 /// The findings for operators' pages.
-pub(crate) fn to_json(operator: &Operator) -> Value {
-    find(operator).iter().take(FINDINGS_MAX).map(json_of).collect()
+pub(crate) fn for_status(operator: &Operator) -> Vec<page::Finding> {
+    find(operator).into_iter().take(FINDINGS_MAX).map(Into::into).collect()
 }
 
 /// The same for the console, with the silent agents that `cairn doctor` finds by itself.
-pub(crate) fn for_console(operator: &Operator) -> Value {
+pub(crate) fn for_console(operator: &Operator) -> Vec<page::Finding> {
     let view = operator.cluster.view();
     let silent: Vec<Finding> = {
         let index = view.index();
@@ -140,7 +140,7 @@ pub(crate) fn for_console(operator: &Operator) -> Value {
             .collect()
     };
     let all = silent.into_iter().chain(find(operator)).take(FINDINGS_MAX);
-    all.map(|finding| json_of(&finding)).collect()
+    all.map(Into::into).collect()
 }
 
 /// A fault at a place that is neither a pool nor a router.
@@ -153,11 +153,6 @@ pub(crate) fn error_of(fault: Fault, place: String) -> Finding {
         change: fault.change,
         ..Finding::default()
     }
-}
-
-pub(crate) fn json_of(f: &Finding) -> Value {
-    json!({"check": f.check, "severity": f.severity, "pool": f.pool, "worker": f.worker, "problem": f.problem,
-        "change": f.change, "router": f.router})
 }
 
 /// Sets the gauge of findings.

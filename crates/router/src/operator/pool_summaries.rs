@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use cairn_proto::v1::PoolSummary;
 use cairn_routing::{Demand, ViewState};
-use serde_json::{Value, json};
 
 use crate::metrics::savings::PoolTotals;
 use crate::metrics::savings::minute::Counts;
@@ -70,21 +69,6 @@ pub(super) fn judged_and_missed(operator: &Operator, pool: &str) -> (u64, u64) {
     let current = counts(operator, pool, PoolTotals::default());
     let [.., judged, met] = operator.recent.pools.increase(pool, current);
     (judged, judged.saturating_sub(met))
-}
-
-/// A summary as JSON. A share is null if there is nothing to measure, like the reuse of an encoder without a cache.
-#[must_use]
-pub fn pool_summary_json(pool: &PoolSummary) -> Value {
-    let share = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
-    json!({
-        "pool": pool.pool,
-        "requests": pool.requests,
-        "prompt_tokens": pool.prompt_tokens,
-        "slo_attainment": share(pool.slo_met, pool.slo_requests),
-        "reused": share(pool.cached_tokens, pool.prompt_tokens).filter(|_| pool.has_generated || pool.cached_tokens > 0),
-        "engines": pool.engines,
-        "engines_needed": pool.engines_needed,
-    })
 }
 
 fn counts(operator: &Operator, pool: &str, totals: PoolTotals) -> Counts {

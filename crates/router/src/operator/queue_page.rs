@@ -1,10 +1,8 @@
 //! The page of the queue: who waits now, the demand on each pool, and an hour of samples of both.
 
-use serde_json::{Value, json};
-
 use crate::metrics::history::{SAMPLES_MAX, STEP};
-use crate::metrics::queue_history::{Row, Sample, WorkingSet};
 use crate::operator::{Operator, demand};
+use crate::pages::queue::{Group, Pool, Queue, Row, Sample, WorkingSet};
 use crate::pipeline::waiting_room::register::Tallies;
 
 /// Most rows of each kind in a sample, the largest first. An hour then takes at most a few MB.
@@ -18,10 +16,12 @@ fn tallies(operator: &Operator) -> Tallies {
 
 fn rows(tallies: Tallies, most: usize) -> Vec<Row> {
     let rows = tallies.into_iter().map(|((group, reason), tally)| Row {
-        pool: group.pool,
-        class: group.class,
-        tenant: group.tenant,
-        reason: reason.as_str(),
+        group: Group {
+            pool: group.pool,
+            class: group.class,
+            tenant: group.tenant,
+            reason: reason.as_str().into(),
+        },
         requests: tally.requests,
         longest_ms: u64::try_from(tally.longest.as_millis()).unwrap_or(u64::MAX),
     });
@@ -63,20 +63,24 @@ pub(crate) fn sample(operator: &Operator, at_ms: u64) {
 }
 
 /// The page, with the samples after `after_ms`.
-pub(crate) fn to_json(operator: &Operator, at_ms: u64, after_ms: u64) -> Value {
+pub(crate) fn make(operator: &Operator, at_ms: u64, after_ms: u64) -> Queue {
     let fleet = operator.cluster.fleet();
-    let pools = fleet.pools.iter().map(|pool| {
-        let mut row = demand::to_json(operator, pool);
-        row["pool"] = json!(pool.name);
-        row
+    let pools = fleet.pools.iter().map(|pool| Pool {
+        demand: demand::for_pages(operator, pool),
+        pool: pool.name.clone(),
     });
-    let (pools, waiting): (Value, _) = (pools.collect(), rows(tallies(operator), ROWS_MAX));
+    let pools = pools.collect();
+    let waiting = rows(tallies(operator), ROWS_MAX);
     let samples = operator.recent.queue.lock();
-    json!({
-        "at_ms": at_ms,
-        "step_ms": u64::try_from(STEP.as_millis()).unwrap_or(u64::MAX),
-        "pools": pools,
-        "waiting": waiting,
-        "samples": samples.iter().filter(|sample| sample.at_ms > after_ms).collect::<Vec<_>>(),
-    })
+    Queue {
+        at_ms,
+        step_ms: u64::try_from(STEP.as_millis()).unwrap_or(u64::MAX),
+        pools,
+        waiting,
+        samples: samples
+            .iter()
+            .filter(|sample| sample.at_ms > after_ms)
+            .cloned()
+            .collect(),
+    }
 }

@@ -12,7 +12,6 @@ use serde_json::Value;
 use crate::operator::findings::objectives::ObjectiveFaults;
 pub(crate) use crate::runtime::now_ms;
 pub(crate) use events::Events;
-pub(crate) use slo_changes::Entry;
 
 /// The memory of a router.
 #[derive(Default)]
@@ -33,8 +32,8 @@ pub(crate) struct Recent {
     /// The comparison of each pool's revisions.
     pub revisions: parking_lot::Mutex<super::revisions::Revisions>,
     /// The queue at the end of each step.
-    pub queue: crate::metrics::queue_history::Samples,
-    pub pages: super::pages::PageMaker,
+    pub queue: parking_lot::Mutex<std::collections::VecDeque<crate::pages::queue::Sample>>,
+    pub pages: super::page_maker::PageMaker,
     /// The page of workers, and when it was made.
     pub fleet_page: parking_lot::Mutex<Option<(Instant, Bytes)>>,
     /// The members of the index, and when they were read.

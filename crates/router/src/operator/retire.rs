@@ -6,17 +6,17 @@ use cairn_proto::v1::RetiredRequest;
 use cairn_proto::v1::feed_client::FeedClient;
 use cairn_proto::with_author;
 use http::StatusCode;
-use serde_json::json;
 
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::operator::{Operator, findings};
+use crate::pages::retire::Retired;
 
 /// Longest wait for the index.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the names that this router has forgotten.
-pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<String, ApiError> {
+pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<Retired, ApiError> {
     let parameter = |name: &str| url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);
     let Some((_, model)) = parameter("model") else {
         return Err(ApiError::invalid("model_missing", "add `?model=NAME` to the path").at("model"));
@@ -29,12 +29,21 @@ pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<String, Ap
     operator.load_sync.send_notes(findings::notes(operator));
     operator.cluster.rebuilt().await;
     let after = operator.cluster.fleet();
-    let mut names = Vec::from_iter(before.known.keys().filter(|name| !after.known.contains_key(*name)));
+    let mut names = Vec::from_iter(
+        before
+            .known
+            .keys()
+            .filter(|name| !after.known.contains_key(*name))
+            .cloned(),
+    );
     names.sort();
     let author = parameter("author").unwrap_or_default().1;
     let is_listed = tokio::time::timeout(REPORT_TIMEOUT, report(operator, name, &author)).await == Ok(Some(()));
     tracing::info!(pool, ?names, is_listed, "an operator has retired a model");
-    Ok(json!({"pool": pool, "names": names}).to_string())
+    Ok(Retired {
+        pool: pool.to_owned(),
+        names,
+    })
 }
 
 /// Has the index list the change in its history.

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use cairn_checks::thresholds::{REVISION_FAILED_MULTIPLE_MIN, REVISION_FAILED_SHARE_MIN, REVISION_SLOWER_FROM};
 use cairn_index::Role;
-use serde::Serialize;
 
 use crate::fleet::Fleet;
 use crate::fleet::outcomes::{Taken, learned_pace};
 use crate::fleet::routing_core::RoutingCore;
+use crate::pages::revisions::Revision;
 
 /// Requests count for this time, and a revision is forgotten this long after its last comparison.
 const WINDOW: Duration = Duration::from_secs(3_600);
@@ -82,7 +82,6 @@ struct Tally {
 }
 
 /// One revision of one role, as this router has seen it.
-#[derive(Serialize)]
 pub(crate) struct Summary {
     pool: String,
     pub role: &'static str,
@@ -93,16 +92,12 @@ pub(crate) struct Summary {
     /// The time for equal work, relative to the fastest revision; `None` until two are measured.
     time_factor: Option<f64>,
     /// Whether the revision served alone before the comparison, so that the others probably replace it.
-    #[serde(skip)]
     pub is_incumbent: bool,
     /// Whether the revision served alone within the last hour, and has fewer engines now.
-    #[serde(skip)]
     pub is_being_replaced: bool,
     /// Whether failures recur, and aren't those of one engine among several.
-    #[serde(skip)]
     fails_widely: bool,
     /// The requests that missed an SLO, and all that had one.
-    #[serde(skip)]
     slo_misses: [u64; 2],
 }
 
@@ -268,6 +263,20 @@ impl Tally {
             is_being_replaced: self.is_being_replaced,
             fails_widely: failing_samples >= FAILING_SAMPLES_MIN && failing_engines >= self.engines.len().min(2),
             slo_misses: [missed, judged],
+        }
+    }
+}
+
+impl From<Summary> for Revision {
+    fn from(own: Summary) -> Self {
+        Self {
+            pool: own.pool,
+            role: own.role.into(),
+            revision: own.revision,
+            engines: own.engines,
+            requests: own.requests,
+            failures: own.failures,
+            time_factor: own.time_factor,
         }
     }
 }

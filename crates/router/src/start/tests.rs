@@ -78,7 +78,7 @@ type Job = (&'static str, fn(&Idle));
 const JOBS: [Job; 5] = [
     ("rebuild", Idle::rebuild),
     ("notes", |router| _ = findings::notes(&router.front.operator)),
-    ("status", |router| _ = endpoints::status(&router.front.operator)),
+    ("status", |router| _ = status_page::make(&router.front.operator)),
     ("console", |router| _ = console::fleet(&router.front.operator)),
     ("gauges", |router| endpoints::update_gauges(&router.front.operator)),
 ];

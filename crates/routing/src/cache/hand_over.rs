@@ -34,8 +34,7 @@ pub struct HandOver {
 }
 
 /// The phases of a drain, in their order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DrainPhase {
     /// The worker isn't draining.
     Serving,
@@ -45,14 +44,6 @@ pub enum DrainPhase {
     Finishing,
     /// The engine may stop.
     Done,
-}
-
-impl DrainPhase {
-    /// The name in JSON.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// The progress of a worker's drain.

@@ -273,16 +273,16 @@ impl DecisionRecord {
     }
 }
 
-/// One candidate in a readable form, with times in milliseconds.
-#[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct CandidateTerms {
-    /// The worker's id.
-    pub worker: u32,
+/// One candidate in a readable form, with times in milliseconds. Operators' pages have texts for the worker and the reason.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct CandidateTerms<W = u32, R = IneligibleReason> {
+    /// The worker's id, or its name.
+    pub worker: W,
     /// Whether the worker could have been chosen.
     pub eligible: bool,
     /// Why the worker couldn't be chosen, or only as a last resort.
     #[serde(rename = "why_not")]
-    pub ineligible_reason: Option<IneligibleReason>,
+    pub ineligible_reason: Option<R>,
     /// Leading tokens cached in GPU memory.
     pub gpu_tokens: u32,
     /// Tokens after `gpu_tokens`, cached in CPU memory.

@@ -5,20 +5,18 @@ mod feed;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ::http::Method;
 use anyhow::{Context, ensure};
-use bytes::Bytes;
 use cairn_cli::http::Access;
 use cairn_cli::output::{self, counted};
 use cairn_proto::v1::StatusReply;
-use cairn_router::GoneRouter;
+use cairn_router::pages::FromRouter;
+use cairn_router::pages::routers::{GoneRouter, Identity};
 use cairn_router::trial::Router;
 use futures::future::join_all;
-use serde::Deserialize;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::routers::probe;
-use super::{AccessArgs, tls_access};
+use super::{AccessArgs, UnknownFormat, tls_access};
 use crate::inspect::IndexAccess;
 
 /// A router that hangs delays a command by this time.
@@ -58,18 +56,6 @@ impl Missing {
             self.cause
         )
     }
-}
-
-/// A router's `/cairn/routers`.
-#[derive(Deserialize)]
-struct Identity {
-    router: String,
-    url: Option<String>,
-    has_index: bool,
-    /// The other routers; `None` if this one can't tell.
-    routers: Option<Vec<Router>>,
-    #[serde(default)]
-    gone: Vec<GoneRouter>,
 }
 
 impl Routers {
@@ -118,6 +104,8 @@ impl Routers {
                     // The command's own request fails after any other error.
                     if error.is::<tokio::time::error::Elapsed>() {
                         all.doubts.push(format!("{url} didn't name the other routers in time"));
+                    } else if error.is::<UnknownFormat>() {
+                        all.doubts.push(error.to_string());
                     }
                     String::new()
                 }
@@ -187,8 +175,17 @@ impl Routers {
 
     /// Gets a page from each router that is up, with the router's URL. A router that fails is missing from then on. If all
     /// fail, the first error is returned.
-    pub async fn read(&mut self, access: &AccessArgs, path: &str) -> anyhow::Result<Vec<(String, Value)>> {
-        let results = join_all(self.up.iter().map(|router| get(access, &router.url, path))).await;
+    pub async fn read<T: DeserializeOwned>(
+        &mut self,
+        access: &AccessArgs,
+        path: &str,
+    ) -> anyhow::Result<Vec<(String, T)>> {
+        let results = join_all(
+            self.up
+                .iter()
+                .map(|router| access.page::<FromRouter<T>>(&router.url, path)),
+        )
+        .await;
         if results.iter().all(Result::is_err) {
             return results.into_iter().next().transpose().map(|_| Vec::new());
         }
@@ -196,9 +193,9 @@ impl Routers {
         let names: BTreeSet<String> = known.map(|router| router.name.clone()).collect();
         let mut read = Vec::from_iter(std::mem::take(&mut self.up).into_iter().zip(results));
         // Behind a load balancer, any router may respond. Its page counts only if the router itself gave none.
-        let sender = |router: &Router, page: &anyhow::Result<Value>| {
-            let name = page.as_ref().ok()?["router"].as_str()?;
-            (name != router.name && names.contains(name)).then(|| name.to_owned())
+        let sender = |router: &Router, page: &anyhow::Result<FromRouter<T>>| {
+            let name = &page.as_ref().ok()?.router;
+            (*name != router.name && names.contains(name)).then(|| name.clone())
         };
         read.sort_by_key(|(router, page)| sender(router, page).is_some());
         let mut pages = Vec::new();
@@ -212,7 +209,7 @@ impl Routers {
             }
             match page {
                 Ok(_) if self.has_up(&router.name) => {}
-                Ok(page) => {
+                Ok(FromRouter { page, .. }) => {
                     pages.push((router.url.clone(), page));
                     self.up.push(router);
                 }
@@ -244,15 +241,9 @@ impl Routers {
     }
 }
 
-async fn get(access: &AccessArgs, router: &str, path: &str) -> anyhow::Result<Value> {
-    let url = format!("{router}/cairn/{path}");
-    access.request(Method::GET, &url, Bytes::new()).await
-}
-
 async fn identify(access: &AccessArgs, url: &str) -> anyhow::Result<Identity> {
-    let page = tokio::time::timeout(IDENTIFY_TIMEOUT, get(access, url, "routers")).await;
-    let page = page.context("it doesn't respond in time")??;
-    serde_json::from_value(page).context("its list of routers has an unknown format")
+    let page = tokio::time::timeout(IDENTIFY_TIMEOUT, access.page(url, "routers")).await;
+    page.context("it doesn't respond in time")?
 }
 
 /// Checks that the router with this `name` is at the `url` that the server at `source` has named.

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use cairn_cli::output;
 use cairn_proto::v1::{Role, StatusReply, WorkerStatus};
-use http::Method;
-use serde::{Deserialize, Serialize};
+use cairn_router::pages::queue::NeededByRole;
+use cairn_router::pages::status::Status;
+use serde::Serialize;
 
 use super::DrainArgs;
 use super::last_engine::lost_and_rest;
@@ -27,13 +27,7 @@ pub(super) struct Supply {
 
 /// The prefill and decode engines that each pool needs. The index knows only their sum.
 #[derive(Default)]
-pub(super) struct NeedsByRole(BTreeMap<String, ByRole>);
-
-#[derive(Clone, Copy, Deserialize)]
-struct ByRole {
-    prefill: f64,
-    decode: f64,
-}
+pub(super) struct NeedsByRole(BTreeMap<String, NeededByRole>);
 
 impl NeedsByRole {
     /// Asks a router, if the fleet has such roles. Without one, these needs are unknown.
@@ -44,21 +38,18 @@ impl NeedsByRole {
         let access = &args.access.access;
         let page = async {
             let router = access.live_routers(&args.router).await?.up.swap_remove(0);
-            access
-                .request(Method::GET, &format!("{router}/cairn/status"), Bytes::new())
-                .await
+            access.page::<Status>(&router, "status").await
         };
-        let page = page.await.unwrap_or_else(|error| {
+        let pools = page.await.map(|page| page.pools).unwrap_or_else(|error| {
             output::note(format!(
                 "warning: the need of each role is unknown without a router ({error:#})"
             ));
-            Default::default()
+            Vec::new()
         });
-        let pools = page["pools"].as_array().into_iter().flatten().filter_map(|pool| {
-            let needs = ByRole::deserialize(&pool["queue"]["engines_needed_by_role"]).ok()?;
-            Some((pool["pool"].as_str()?.to_owned(), needs))
-        });
-        Self(pools.collect())
+        let needs = pools
+            .into_iter()
+            .filter_map(|pool| Some((pool.pool, pool.queue.engines_needed_by_role?)));
+        Self(needs.collect())
     }
 }
 
@@ -216,7 +207,7 @@ mod tests {
     }
 
     fn short(status: &StatusReply, host: &str, decode: f64) -> Vec<(&'static str, usize, usize)> {
-        let needs = NeedsByRole([("m".to_owned(), ByRole { prefill: 0.4, decode })].into());
+        let needs = NeedsByRole([("m".to_owned(), NeededByRole { prefill: 0.4, decode })].into());
         let target = Target::of_host(host, status, false).unwrap();
         let all = supplies(status, &target, Some(host), &needs).into_iter();
         all.filter(Supply::is_short)

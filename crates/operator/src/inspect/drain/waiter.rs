@@ -4,13 +4,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use bytes::Bytes;
+use cairn_checks::Check;
 use cairn_cli::output;
+use cairn_router::pages::drain::{Phase, Progress};
+use cairn_router::pages::status::Status;
 use futures::future::try_join_all;
 use http::Method;
-use serde_json::Value;
 
 use super::DrainArgs;
 use super::target::Target;
+use crate::inspect::access::UnknownFormat;
 
 /// Time between two polls of the router. The hand-over continues only while polls arrive.
 pub(super) const POLL: Duration = Duration::from_secs(1);
@@ -46,7 +49,7 @@ impl<'a> Waiter<'a> {
         self.routers.sort_by_key(|router| !live.up.contains(router));
         self.started = Instant::now();
         let replies = self.ask(&self.names, 0).await?;
-        if replies.iter().any(|reply| reply["phase"] == "serving") {
+        if replies.iter().any(|reply| reply.phase == Phase::Serving) {
             tokio::time::sleep(HEARD_WITHIN).await;
             self.started = Instant::now();
             // The router dates the drain from the last preceding poll.
@@ -56,7 +59,7 @@ impl<'a> Waiter<'a> {
     }
 
     /// A reply for each name. After each failure, the next router is asked.
-    async fn ask(&self, names: &[String], failures: usize) -> anyhow::Result<Vec<Value>> {
+    async fn ask(&self, names: &[String], failures: usize) -> anyhow::Result<Vec<Progress>> {
         let seconds = (self.timeout / 2).saturating_sub(self.started.elapsed()).as_secs();
         let router = &self.routers[failures % self.routers.len()];
         let ask = async |name: &String| {
@@ -69,13 +72,18 @@ impl<'a> Waiter<'a> {
 
     /// Another router knows nothing of the drain. The drain itself has succeeded, so a failed request is no error.
     pub(super) async fn warn_of_other_router(&self) {
-        let url = format!("{}/cairn/status", self.routers[0]);
-        let status = self.args.access.access.request(Method::GET, &url, Bytes::new()).await;
-        let status = status.unwrap_or_default();
-        let mut findings = status["findings"].as_array().into_iter().flatten();
-        if let Some(found) = findings.find(|found| found["check"] == "drain_bypassed") {
-            let [problem, change] = ["problem", "change"].map(|key| found[key].as_str().unwrap_or_default());
-            output::note(format!("warning: {problem}; {change}"));
+        match self.args.access.access.page::<Status>(&self.routers[0], "status").await {
+            Ok(status) => {
+                if let Some(found) = status
+                    .findings
+                    .iter()
+                    .find(|found| found.check == Check::DrainBypassed.name())
+                {
+                    output::note(format!("warning: {}; {}", found.problem, found.change));
+                }
+            }
+            Err(error) if error.is::<UnknownFormat>() => output::note(format!("warning: {error}")),
+            Err(_) => {}
         }
     }
 
@@ -88,7 +96,7 @@ impl<'a> Waiter<'a> {
             match self.ask(&busy, failures).await {
                 Ok(replies) => {
                     answered = Instant::now();
-                    let is_serving = replies.iter().any(|reply| reply["phase"] == "serving");
+                    let is_serving = replies.iter().any(|reply| reply.phase == Phase::Serving);
                     if has_drained && is_serving {
                         bail!("the drain was undone, so the engine must not stop");
                     }
@@ -97,7 +105,7 @@ impl<'a> Waiter<'a> {
                     let unfinished = busy
                         .into_iter()
                         .zip(&replies)
-                        .filter(|(_, reply)| reply["phase"] != "done");
+                        .filter(|(_, reply)| reply.phase != Phase::Done);
                     busy = unfinished.map(|(name, _)| name).collect();
                     if busy.is_empty() {
                         return Ok(());
@@ -122,14 +130,14 @@ impl<'a> Waiter<'a> {
 }
 
 /// The earliest phase of the engines, with their sum.
-fn progress(replies: &[Value]) -> String {
-    let has = |phase: &str| replies.iter().any(|reply| reply["phase"] == phase);
-    let sum = |key: &str| replies.iter().filter_map(|reply| reply[key].as_u64()).sum::<u64>();
-    if has("serving") {
+fn progress(replies: &[Progress]) -> String {
+    let has = |phase: Phase| replies.iter().any(|reply| reply.phase == phase);
+    let sum = |count: fn(&Progress) -> u64| replies.iter().map(count).sum::<u64>();
+    if has(Phase::Serving) {
         "the router doesn't know of the drain yet".to_owned()
-    } else if has("moving") {
-        format!("conversations to move: {}", sum("conversations"))
+    } else if has(Phase::Moving) {
+        format!("conversations to move: {}", sum(|reply| reply.conversations))
     } else {
-        format!("requests to finish: {}", sum("requests"))
+        format!("requests to finish: {}", sum(|reply| reply.requests))
     }
 }

@@ -1,21 +1,69 @@
 //! Finds a past request among all routers, and prints its attempts and what its client saw.
 
+use std::cmp::Reverse;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use cairn_cli::output::{self, counted};
-use serde_json::Value;
+use cairn_router::pages::decisions::{Course, Decision, Decisions, PastRequest, Summary};
+use serde::Serialize;
 use url::form_urlencoded::byte_serialize;
 
-use super::{labelled, plain};
+use super::phrase::{ms, phrase};
 use crate::inspect::access::{AccessArgs, RouterAccess, Routers};
 
 /// Decisions with one id that are read from each router: the attempts of a request, and the repetitions by its client.
 const DECISIONS_MAX: usize = 16;
 
-/// The newest decision with this `id`, or of all, with the `router` that has made it. Without a decision, only the
-/// `request`. Its `earlier` lists the other requests with the id, newest first.
-pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Result<Value> {
+/// The newest request with an id, and the others.
+#[derive(Serialize)]
+pub(super) struct Found {
+    #[serde(flatten)]
+    pub newest: Request,
+    /// Newest first.
+    earlier: Vec<Earlier>,
+}
+
+/// A request that a router still has.
+#[derive(Serialize)]
+pub(super) struct Request {
+    /// The decision of its last attempt; `None` if the router chose no worker.
+    #[serde(flatten)]
+    pub decision: Option<Decision>,
+    #[serde(flatten)]
+    pub past: PastRequest,
+    /// The router's base URL.
+    pub router: String,
+}
+
+/// A [`Request`] without the details of its decision.
+#[derive(Serialize)]
+struct Earlier {
+    router: String,
+    request_id: String,
+    at_ms: Option<u64>,
+    chosen: Option<String>,
+    request: Course,
+}
+
+impl Request {
+    fn decided_at_ms(&self) -> Option<u64> {
+        self.decision.as_ref().map(|decision| decision.circumstances.at_ms)
+    }
+
+    fn brief(self) -> Earlier {
+        Earlier {
+            at_ms: self.decided_at_ms(),
+            chosen: self.decision.map(|decision| decision.explanation.chosen),
+            router: self.router,
+            request_id: self.past.ids.request_id,
+            request: self.past.request,
+        }
+    }
+}
+
+/// The requests with this `id`, or with the id of the last decision of all.
+pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Result<Found> {
     let access = &router.access;
     let mut routers = Routers::find(access, &router.router).await?;
     let id = match id {
@@ -24,13 +72,10 @@ pub(super) async fn find(router: &RouterAccess, id: Option<&str>) -> anyhow::Res
     };
     let found = requests(&mut routers, access, id.as_deref(), DECISIONS_MAX).await?;
     let mut found = found.into_iter();
-    let mut newest = found.next().context("no decision is left")?;
-    let brief = |one: Value| {
-        let keys = ["router", "request_id", "at_ms", "chosen", "request"];
-        Value::from_iter(keys.map(|key| (key, one[key].clone())))
-    };
-    newest["earlier"] = found.map(brief).collect();
-    Ok(newest)
+    Ok(Found {
+        newest: found.next().context("no decision is left")?,
+        earlier: found.map(Request::brief).collect(),
+    })
 }
 
 /// The requests with this `id`, or else the last one, newest first. Each router gives at most `limit` decisions. Fails if there is none.
@@ -39,14 +84,14 @@ pub(super) async fn requests(
     access: &AccessArgs,
     id: Option<&str>,
     limit: usize,
-) -> anyhow::Result<Vec<Value>> {
+) -> anyhow::Result<Vec<Request>> {
     let query = match id {
         Some(id) => format!("limit={limit}&id={}", String::from_iter(byte_serialize(id.as_bytes()))),
         None => "limit=1".to_owned(),
     };
     let pages = routers.read(access, &format!("decisions?{query}")).await?;
     routers.warn();
-    let mut found = newest_first(&pages);
+    let mut found = newest_first(pages);
     if found.is_empty() {
         bail!(
             "{} had no such decision; a router keeps its latest 1,024 decisions, and failed, late and slow requests for up to six hours",
@@ -56,9 +101,11 @@ pub(super) async fn requests(
     // Each attempt of a request is a decision, but the request is listed once.
     let mut seen = Vec::new();
     found.retain(|one| {
-        let first_attempt = &one["request"]["attempts"][0];
-        let key = [&one["router"], first_attempt].map(Value::clone);
-        let is_new = first_attempt.is_null() || !seen.contains(&key);
+        let Some(first_attempt) = one.past.request.attempts.first() else {
+            return true;
+        };
+        let key = (one.router.clone(), first_attempt.clone());
+        let is_new = !seen.contains(&key);
         seen.push(key);
         is_new
     });
@@ -67,115 +114,108 @@ pub(super) async fn requests(
 
 /// In a large pool, a list without an id has only some of the decisions.
 async fn latest_id(routers: &mut Routers, access: &AccessArgs) -> anyhow::Result<Option<String>> {
-    let pages = routers.read(access, "decisions?limit=1&summary=true").await?;
-    Ok(newest_first(&pages).first().map(|latest| plain(&latest["trace_id"])))
+    let pages: Vec<(String, Decisions<Summary>)> = routers.read(access, "decisions?limit=1&summary=true").await?;
+    let summaries = pages.into_iter().flat_map(|(_, page)| page.decisions);
+    let latest = summaries.min_by_key(|summary| Reverse(summary.circumstances.at_ms));
+    Ok(latest.map(|summary| summary.ids.trace_id))
 }
 
-fn newest_first(pages: &[(String, Value)]) -> Vec<Value> {
+fn newest_first(pages: Vec<(String, Decisions)>) -> Vec<Request> {
     let mut all = Vec::new();
-    for (url, page) in pages {
-        let lists = ["decisions", "undecided"].map(|key| page[key].as_array());
-        for one in lists.into_iter().flatten().flatten().filter(|one| one.is_object()) {
-            let mut one = one.clone();
-            one["router"] = url.as_str().into();
-            all.push(one);
-        }
+    for (router, page) in pages {
+        let decided = page.decisions.into_iter().map(|one| (Some(one.decision), one.past));
+        let undecided = page.undecided.into_iter().map(|past| (None, past));
+        all.extend(decided.chain(undecided).map(|(decision, past)| Request {
+            decision,
+            past,
+            router: router.clone(),
+        }));
     }
-    all.sort_by_key(|one| std::cmp::Reverse(time_ms(one)));
+    all.sort_by_key(|one| Reverse(one.decided_at_ms().unwrap_or(one.past.request.arrived_ms)));
     all
 }
 
-fn time_ms(found: &Value) -> Option<u64> {
-    found["at_ms"].as_u64().or(found["request"]["arrived_ms"].as_u64())
-}
+/// Prints what precedes the newest decision.
+pub(super) fn print(found: &Found) {
+    let PastRequest { ids, request } = &found.newest.past;
+    output::line(format!(
+        "request {}{}",
+        ids.request_id,
+        place(&found.newest.router, request)
+    ));
+    output::line(format!("client: {}", as_seen(request)));
+    for earlier in &found.earlier {
+        let name = if earlier.request_id == ids.request_id {
+            "with this id"
+        } else {
+            &earlier.request_id
+        };
+        let place = place(&earlier.router, &earlier.request);
+        output::line(format!("earlier request {name}{place}: {}", as_seen(&earlier.request)));
+    }
 
-/// Prints what precedes the decision that [`find`] has returned.
-pub(super) fn print(found: &Value) {
-    let request = &found["request"];
-    output::line(format!("request {}{}", plain(&found["request_id"]), place(found)));
-    if request.is_object() {
-        output::line(format!("client: {}", as_seen(request)));
-    }
-    for earlier in found["earlier"].as_array().into_iter().flatten() {
-        output::line(match &earlier["request"] {
-            Value::Null => format!(
-                "earlier attempt or request{}: worker {}",
-                place(earlier),
-                plain(&earlier["chosen"])
-            ),
-            request if earlier["request_id"] != found["request_id"] => {
-                format!(
-                    "earlier request {}{}: {}",
-                    plain(&earlier["request_id"]),
-                    place(earlier),
-                    as_seen(request)
-                )
-            }
-            request => format!("earlier request with this id{}: {}", place(earlier), as_seen(request)),
-        });
-    }
-    let attempts = request["attempts"].as_array().map_or(&[][..], Vec::as_slice);
-    if found["chosen"].is_null() {
+    let Some(decision) = &found.newest.decision else {
         output::line("this router chose no worker: it rejected the request or passed it through, or the client left");
         return;
-    }
+    };
     output::line("");
     // A removed worker has a name only here.
-    if attempts.len() > 1 || attempts.iter().any(|attempt| attempt["worker"] != found["chosen"]) {
-        output::table(&attempt_rows(attempts, request));
+    let chosen = Some(&decision.explanation.chosen);
+    if request.attempts.len() > 1 || request.attempts.iter().any(|attempt| attempt.worker.as_ref() != chosen) {
+        output::table(&attempt_rows(request));
         output::line("\nthe last attempt:");
     }
 }
 
 /// When and where a request arrived.
-fn place(found: &Value) -> String {
-    let ms = found["request"]["arrived_ms"].as_u64().or(time_ms(found));
+fn place(router: &str, request: &Course) -> String {
     // Later times are beyond what HTTP dates can say.
-    let ms = ms.filter(|ms| *ms < 1 << 47);
-    let date = ms.map(|ms| httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms)));
-    let date = date.map(|date| format!(", {date}"));
-    format!(" at the router {}{}", plain(&found["router"]), date.unwrap_or_default())
+    if request.arrived_ms >= 1 << 47 {
+        return format!(" at the router {router}");
+    }
+    let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(request.arrived_ms));
+    format!(" at the router {router}, {date}")
 }
 
 /// The outcome of a request, with times from its arrival.
-fn as_seen(request: &Value) -> String {
-    if request["status"].is_null() {
+fn as_seen(request: &Course) -> String {
+    let Some(status) = request.status else {
         return "the request hasn't ended yet".to_owned();
-    }
-    let parts = [
-        ("status", "status ", ""),
-        ("code", "error ", ""),
-        ("ttft_ms", "TTFT ", " ms"),
-        ("e2e_ms", "end-to-end ", " ms"),
-        ("wait_ms", "", " ms in the queue"),
-        ("wait_reason", "for ", ""),
-    ];
-    let mut known = labelled(request, &parts);
-    if let Some(attempts @ 2..) = request["attempts"].as_array().map(Vec::len) {
-        known.push(counted(attempts as u64, "attempt"));
-    }
-    known.join(", ")
+    };
+    let attempts = request.attempts.len() as u64;
+    phrase([
+        Some(format!("status {status}")),
+        request.code.as_ref().map(|code| format!("error {code}")),
+        ms("TTFT", request.ttft_ms),
+        ms("end-to-end", request.e2e_ms),
+        request.wait_ms.map(|ms| format!("{ms:.2} ms in the queue")),
+        request.wait_reason.as_ref().map(|reason| format!("for {reason}")),
+        (attempts > 1).then(|| counted(attempts, "attempt")),
+    ])
 }
 
-fn attempt_rows(attempts: &[Value], request: &Value) -> Vec<Vec<String>> {
+fn attempt_rows(request: &Course) -> Vec<Vec<String>> {
     let head = ["ATTEMPT", "WORKER", "BEGAN AFTER ms", "TOOK ms", "RESULT"];
     let mut rows = vec![head.map(String::from).to_vec()];
-    for (at, attempt) in attempts.iter().enumerate() {
-        let end = attempts
+    for (at, attempt) in request.attempts.iter().enumerate() {
+        let end_ms = request
+            .attempts
             .get(at + 1)
-            .map_or(&request["e2e_ms"], |next| &next["after_ms"]);
-        let took_ms = end.as_f64().zip(attempt["after_ms"].as_f64());
-        let result = match attempt["failure"].as_str().or(request["code"].as_str()) {
-            Some(failure) => failure.to_owned(),
-            None if request["status"].is_null() => "running".to_owned(),
-            None => format!("status {}", request["status"]),
+            .map(|next| next.after_ms)
+            .or(request.e2e_ms);
+        let result = match (attempt.failure.as_ref().or(request.code.as_ref()), request.status) {
+            (Some(failure), _) => failure.clone(),
+            (None, None) => "running".to_owned(),
+            (None, Some(status)) => format!("status {status}"),
         };
-        let workers = labelled(attempt, &[("worker", "", ""), ("decode", "decode ", "")]);
+        let decode = attempt.decode.as_ref().map(|worker| format!("decode {worker}"));
         rows.push(vec![
             (at + 1).to_string(),
-            workers.join(", "),
-            plain(&attempt["after_ms"]),
-            plain(&took_ms.map(|(end, start)| end - start).into()),
+            phrase([attempt.worker.clone(), decode]),
+            format!("{:.2}", attempt.after_ms),
+            end_ms
+                .map(|end| format!("{:.2}", end - attempt.after_ms))
+                .unwrap_or_default(),
             result,
         ]);
     }

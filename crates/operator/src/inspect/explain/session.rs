@@ -1,9 +1,9 @@
 //! `cairn explain --session`: the turns of one session, as a table.
 
 use cairn_cli::output;
+use cairn_router::pages::explanation::Explanation;
 use chrono::DateTime;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Serialize;
 
 use super::past;
 use crate::inspect::access::{RouterAccess, Routers};
@@ -12,23 +12,21 @@ use crate::inspect::access::{RouterAccess, Routers};
 const TURNS_MAX: usize = 200;
 
 /// One request of a session.
-#[derive(Debug, Deserialize, Serialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct Turn {
     request_id: String,
     router: String,
     /// `None` if the router chose no worker.
     chosen: Option<String>,
     tokens: Option<u64>,
-    #[serde(skip_deserializing)]
     predicted_cached_tokens: Option<u64>,
-    #[serde(default)]
     request: Outcome,
 }
 
 /// What the client saw. The times count from the arrival.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Serialize)]
 struct Outcome {
-    arrived_ms: i64,
+    arrived_ms: u64,
     status: Option<u16>,
     code: Option<String>,
     wait_ms: Option<f64>,
@@ -40,22 +38,20 @@ struct Outcome {
 pub(super) async fn turns(router: &RouterAccess, id: &str) -> anyhow::Result<Vec<Turn>> {
     let mut routers = Routers::find(&router.access, &router.router).await?;
     let found = past::requests(&mut routers, &router.access, Some(id), TURNS_MAX).await?;
-    let mut turns = Vec::new();
-    for decision in &found {
-        turns.push(Turn {
-            predicted_cached_tokens: cached_tokens(decision),
-            ..Turn::deserialize(decision)?
-        });
-    }
+    let mut turns = Vec::from_iter(found.into_iter().map(Turn::of));
     turns.sort_by_key(|turn| turn.request.arrived_ms);
     Ok(turns)
 }
 
-fn cached_tokens(decision: &Value) -> Option<u64> {
-    let mut candidates = decision["candidates"].as_array()?.iter();
-    let chosen = candidates.find(|candidate| candidate["worker"] == decision["chosen"])?;
-    let tiers = ["gpu_tokens", "cpu_tokens", "peer_tokens", "shared_tokens"];
-    Some(tiers.iter().filter_map(|tier| chosen[tier].as_u64()).sum())
+fn cached_tokens(explanation: &Explanation) -> Option<u64> {
+    let terms = &explanation.chosen_candidate()?.terms;
+    let tiers = [
+        terms.gpu_tokens,
+        terms.cpu_tokens,
+        terms.peer_tokens,
+        terms.shared_tokens,
+    ];
+    Some(tiers.into_iter().map(u64::from).sum())
 }
 
 pub(super) fn print(turns: &[Turn]) {
@@ -83,11 +79,31 @@ pub(super) fn print(turns: &[Turn]) {
 }
 
 impl Turn {
+    fn of(found: past::Request) -> Self {
+        let explanation = found.decision.as_ref().map(|decision| &decision.explanation);
+        let request = found.past.request;
+        Self {
+            request_id: found.past.ids.request_id,
+            router: found.router,
+            chosen: explanation.map(|explanation| explanation.chosen.clone()),
+            tokens: explanation.map(|explanation| explanation.tokens.into()),
+            predicted_cached_tokens: explanation.and_then(cached_tokens),
+            request: Outcome {
+                arrived_ms: request.arrived_ms,
+                status: request.status,
+                code: request.code,
+                wait_ms: request.wait_ms,
+                ttft_ms: request.ttft_ms,
+                e2e_ms: request.e2e_ms,
+            },
+        }
+    }
+
     fn cells(&self) -> Vec<String> {
         let outcome = &self.request;
         let count = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
         let time = |ms: Option<f64>| ms.map(|ms| format!("{ms:.0}")).unwrap_or_default();
-        let arrived = DateTime::from_timestamp_millis(outcome.arrived_ms).unwrap_or_default();
+        let arrived = DateTime::from_timestamp_millis(outcome.arrived_ms.cast_signed()).unwrap_or_default();
         let status = match (outcome.status, &outcome.code) {
             (None, _) => "running".to_owned(),
             (Some(status), None) => status.to_string(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_cli::output;
-use serde::Deserialize;
+use cairn_router::pages::keys::KeyUse;
 use serde_json::{Value, json};
 
 use crate::history::time;
@@ -15,20 +15,10 @@ const KEYS_SHOWN: usize = 50;
 #[derive(Default)]
 pub(super) struct KeyUses(BTreeMap<(String, String), KeyUse>);
 
-/// Times are in seconds since the Unix epoch.
-#[derive(Deserialize)]
-struct KeyUse {
-    tenant: String,
-    key: String,
-    last_used_s: Option<u64>,
-    /// Since when every router has watched the key.
-    known_since_s: u64,
-}
-
 impl KeyUses {
-    /// Adds a router's list.
-    pub(super) fn add(&mut self, list: &Value) {
-        for mut own in Vec::<KeyUse>::deserialize(list).unwrap_or_default() {
+    /// Adds routers' lists. A key is known from when every router has watched it.
+    pub(super) fn add(&mut self, list: Vec<KeyUse>) {
+        for mut own in list {
             let name = (own.tenant.clone(), own.key.clone());
             if let Some(other) = self.0.get(&name) {
                 own.last_used_s = own.last_used_s.max(other.last_used_s);

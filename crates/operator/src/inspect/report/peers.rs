@@ -1,23 +1,14 @@
 //! The workers from which engines have fetched cached blocks.
 
 use cairn_cli::output;
-use serde::{Deserialize, Serialize};
+use cairn_router::pages::savings;
 
 use super::cells::{count, head};
 
 /// The table has this many workers, those that have sent the most.
 const ROWS_MAX: usize = 16;
 
-/// What one worker has sent to its peers.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Peer {
-    pool: String,
-    worker: String,
-    fetches: f64,
-    empty_fetches: f64,
-    tokens: f64,
-}
+pub(super) type Peer = savings::Peer<f64>;
 
 /// Adds the numbers of another router, and sorts the workers by their tokens.
 pub(super) fn add(peers: &mut Vec<Peer>, others: Vec<Peer>) {

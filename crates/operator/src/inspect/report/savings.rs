@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use cairn_cli::output;
-use serde::{Deserialize, Serialize};
+use cairn_router::pages::savings as page;
+use serde::Serialize;
 
 use super::cells::{count, duration, head, or_dash, share};
 use super::peers::{self, Peer};
@@ -11,9 +12,8 @@ use super::peers::{self, Peer};
 /// The tiers outside of a worker's own GPU, with the heads of their columns.
 const TIERS: [(&str, &str); 3] = [("cpu", "CPU TIER"), ("peer", "PEER"), ("shared", "SHARED TIER")];
 
-/// The response of a router, and the sum of several.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+/// The sum of the routers' pages, or the figures of Prometheus.
+#[derive(Debug, Default)]
 pub(super) struct Savings {
     pub seconds: u64,
     pub accounts: Vec<Account>,
@@ -22,43 +22,10 @@ pub(super) struct Savings {
     pub peers: Vec<Peer>,
 }
 
-/// The cache savings of one tenant's requests to one pool.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Account {
-    pub pool: String,
-    pub tenant: String,
-    pub requests: f64,
-    pub prompt_tokens: f64,
-    pub saved_tokens: f64,
-    pub assumed_tokens: f64,
-    pub saved_seconds: f64,
-    pub prefill_seconds: f64,
-    pub output_tokens: f64,
-    pub saved_tokens_by_tier: BTreeMap<String, f64>,
-    pub computed: Vec<Computed>,
-}
-
-/// The prompt tokens that engines computed for one cause.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Computed {
-    pub cause: String,
-    pub tokens: f64,
-    pub seconds: f64,
-    /// The router's words; Prometheus has none.
-    pub text: String,
-    pub remedy: String,
-}
-
-/// The engines' own counters of one pool.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Engines {
-    pub pool: String,
-    pub queried_tokens: f64,
-    pub cached_tokens: f64,
-}
+pub(super) type Account = page::Account<f64>;
+/// Prometheus has no text and no remedy.
+pub(super) type Computed = page::Computed<f64>;
+pub(super) type Engines = page::Engines<f64>;
 
 /// The saved tokens of one pool by where they were cached.
 #[derive(Debug, Serialize)]
@@ -82,45 +49,10 @@ pub(super) struct Comparison {
     unexplained: f64,
 }
 
-impl Account {
-    fn add(&mut self, other: &Self) {
-        self.requests += other.requests;
-        self.prompt_tokens += other.prompt_tokens;
-        self.saved_tokens += other.saved_tokens;
-        self.assumed_tokens += other.assumed_tokens;
-        self.saved_seconds += other.saved_seconds;
-        self.prefill_seconds += other.prefill_seconds;
-        self.output_tokens += other.output_tokens;
-        for (tier, tokens) in &other.saved_tokens_by_tier {
-            *self.saved_tokens_by_tier.entry(tier.clone()).or_default() += tokens;
-        }
-        for more in &other.computed {
-            match self.computed.iter_mut().find(|own| own.cause == more.cause) {
-                Some(own) => (own.tokens, own.seconds) = (own.tokens + more.tokens, own.seconds + more.seconds),
-                None => self.computed.push(more.clone()),
-            }
-        }
-    }
-
-    fn row(&self) -> Vec<String> {
-        vec![
-            self.pool.clone(),
-            or_dash(&self.tenant),
-            count(self.requests),
-            count(self.prompt_tokens),
-            count(self.saved_tokens),
-            share(self.saved_tokens, self.prompt_tokens),
-            duration(self.saved_seconds),
-            duration(self.prefill_seconds),
-            count(self.output_tokens),
-        ]
-    }
-}
-
 impl Savings {
     /// Adds the numbers of another router. Each router knows the counters of all engines, and the longest-running router
     /// has seen the most.
-    pub(super) fn add(&mut self, other: Self) {
+    pub(super) fn add(&mut self, other: page::Savings<f64>) {
         let accounts = std::mem::take(&mut self.accounts).into_iter().chain(other.accounts);
         self.accounts = sums(accounts, |account| (account.pool.clone(), account.tenant.clone()));
         peers::add(&mut self.peers, other.peers);
@@ -185,11 +117,11 @@ impl Savings {
             ..Account::default()
         };
         for account in &self.accounts {
-            rows.push(account.row());
-            total.add(account);
+            rows.push(account_row(account));
+            add_account(&mut total, account);
         }
         if self.accounts.len() > 1 {
-            rows.push(total.row());
+            rows.push(account_row(&total));
         }
         output::table(&rows);
         if self.accounts.is_empty() {
@@ -242,12 +174,45 @@ impl Savings {
     }
 }
 
+fn add_account(sum: &mut Account, other: &Account) {
+    sum.requests += other.requests;
+    sum.prompt_tokens += other.prompt_tokens;
+    sum.saved_tokens += other.saved_tokens;
+    sum.assumed_tokens += other.assumed_tokens;
+    sum.saved_seconds += other.saved_seconds;
+    sum.prefill_seconds += other.prefill_seconds;
+    sum.output_tokens += other.output_tokens;
+    for (tier, tokens) in &other.saved_tokens_by_tier {
+        *sum.saved_tokens_by_tier.entry(tier.clone()).or_default() += tokens;
+    }
+    for more in &other.computed {
+        match sum.computed.iter_mut().find(|own| own.cause == more.cause) {
+            Some(own) => (own.tokens, own.seconds) = (own.tokens + more.tokens, own.seconds + more.seconds),
+            None => sum.computed.push(more.clone()),
+        }
+    }
+}
+
+fn account_row(account: &Account) -> Vec<String> {
+    vec![
+        account.pool.clone(),
+        or_dash(&account.tenant),
+        count(account.requests),
+        count(account.prompt_tokens),
+        count(account.saved_tokens),
+        share(account.saved_tokens, account.prompt_tokens),
+        duration(account.saved_seconds),
+        duration(account.prefill_seconds),
+        count(account.output_tokens),
+    ]
+}
+
 /// The sums of the accounts with equal keys, in the order of the keys.
 fn sums<K: Ord>(accounts: impl Iterator<Item = Account>, key: impl Fn(&Account) -> K) -> Vec<Account> {
     let mut sums = BTreeMap::<K, Account>::new();
     for account in accounts {
         let sum = sums.entry(key(&account));
-        sum.and_modify(|sum| sum.add(&account)).or_insert(account);
+        sum.and_modify(|sum| add_account(sum, &account)).or_insert(account);
     }
     sums.into_values().collect()
 }
@@ -313,23 +278,37 @@ pub(super) fn print_comparison(pools: &[Comparison]) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::*;
 
     /// The sum of routers with one account each. The engines have counted `by_engines` cached tokens.
-    fn sum(accounts: &[Value], by_engines: u32) -> Savings {
+    fn sum(accounts: &[Account], by_engines: u32) -> Savings {
         let mut all = Savings::default();
         for account in accounts {
-            let page = json!({"accounts": [account], "engines": [{"cached_tokens": by_engines}]});
-            all.add(serde_json::from_value(page).unwrap());
+            all.add(page::Savings {
+                accounts: vec![account.clone()],
+                engines: vec![Engines {
+                    cached_tokens: by_engines.into(),
+                    ..Engines::default()
+                }],
+                ..page::Savings::default()
+            });
         }
         all
     }
 
-    fn with_tier() -> Value {
-        json!({"saved_tokens": 100, "saved_seconds": 10, "output_tokens": 7, "saved_tokens_by_tier": {"gpu": 40, "shared": 60},
-            "computed": [{"cause": "evicted", "tokens": 5, "seconds": 1}]})
+    fn with_tier() -> Account {
+        Account {
+            saved_tokens: 100.0,
+            saved_seconds: 10.0,
+            output_tokens: 7.0,
+            saved_tokens_by_tier: [("gpu".into(), 40.0), ("shared".into(), 60.0)].into(),
+            computed: vec![Computed {
+                cause: "evicted".into(),
+                tokens: 5.0,
+                ..Computed::default()
+            }],
+            ..Account::default()
+        }
     }
 
     #[test]

@@ -3,18 +3,14 @@
 use std::collections::BTreeMap;
 
 use cairn_cli::output;
-use serde::Deserialize;
+use cairn_router::pages::traffic as page;
 use serde_json::{Value, json};
 
 use super::cells::{count, head, or_dash, share};
 
-/// The requests of one group: a router's row, or a sum.
-#[derive(Clone, Default, Deserialize)]
-#[serde(default)]
+/// A sum of routers' rows, or a row from Prometheus, whose counts are fractions.
+#[derive(Default)]
 pub(super) struct Row {
-    pub pool: Option<String>,
-    pub class: Option<String>,
-    pub tenant: Option<String>,
     pub requests: f64,
     pub failed: f64,
     pub invalid: f64,
@@ -26,8 +22,7 @@ pub(super) struct Row {
     pub tpot_buckets: Vec<Bucket>,
 }
 
-/// The lower bound in ms, the upper bound unless it is infinite, and the count.
-pub(super) type Bucket = (f64, Option<f64>, f64);
+pub(super) type Bucket = page::Bucket<f64>;
 
 /// Rows by the name of a pool or a tenant, and by class.
 pub(super) type Table = BTreeMap<(String, String), Row>;
@@ -42,16 +37,18 @@ pub(super) struct Traffic {
 }
 
 impl Row {
-    fn add(&mut self, other: &Self) {
-        self.requests += other.requests;
-        self.failed += other.failed;
-        self.invalid += other.invalid;
-        self.input_tokens += other.input_tokens;
-        self.output_tokens += other.output_tokens;
-        self.slo_requests += other.slo_requests;
-        self.slo_met += other.slo_met;
-        self.ttft_buckets.extend(&other.ttft_buckets);
-        self.tpot_buckets.extend(&other.tpot_buckets);
+    fn add(&mut self, other: &page::Row) {
+        self.requests += other.requests as f64;
+        self.failed += other.failed as f64;
+        self.invalid += other.invalid as f64;
+        self.input_tokens += other.input_tokens as f64;
+        self.output_tokens += other.output_tokens as f64;
+        self.slo_requests += other.slo_requests as f64;
+        self.slo_met += other.slo_met as f64;
+
+        let fractional = |&(lower, upper, count): &page::Bucket| (lower, upper, count as f64);
+        self.ttft_buckets.extend(other.ttft_buckets.iter().map(fractional));
+        self.tpot_buckets.extend(other.tpot_buckets.iter().map(fractional));
     }
 
     /// The median and the 95th percentile of TTFT and of TPOT, in ms.
@@ -81,18 +78,20 @@ impl Row {
 
 impl Traffic {
     /// Adds a router's `/cairn/traffic`.
-    pub(super) fn add(&mut self, mut page: Value) -> serde_json::Result<()> {
-        self.seconds = self.seconds.max(page["seconds"].as_f64().unwrap_or(0.0) as u64);
-        let rows = page.get_mut("rows").map(Value::take).unwrap_or_default();
-        for row in serde_json::from_value::<Vec<Row>>(rows)? {
-            let [pool, tenant, class] =
-                [&row.pool, &row.tenant, &row.class].map(|name| name.clone().unwrap_or_default());
-            self.by_pool.entry((pool, class.clone())).or_default().add(&row);
-            if !tenant.is_empty() {
-                self.by_tenant.entry((tenant, class)).or_default().add(&row);
+    pub(super) fn add(&mut self, table: &page::Table) {
+        self.seconds = self.seconds.max(table.seconds);
+        for row in &table.rows {
+            self.by_pool
+                .entry((row.pool.clone(), row.class.clone()))
+                .or_default()
+                .add(row);
+            if !row.tenant.is_empty() {
+                self.by_tenant
+                    .entry((row.tenant.clone(), row.class.clone()))
+                    .or_default()
+                    .add(row);
             }
         }
-        Ok(())
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -175,13 +174,19 @@ mod tests {
     #[test]
     fn quantiles_are_those_of_all_routers_requests() {
         let mut traffic = Traffic::default();
-        for (tenant, buckets) in [
-            ("a", json!([[10, 20, 40]])),
-            ("a", json!([[10, 20, 40], [1_000, 2_000, 10]])),
-            ("b", json!([[5_000, null, 10]])),
+        for (tenant, ttft_buckets) in [
+            ("a", vec![(10.0, Some(20.0), 40)]),
+            ("a", vec![(10.0, Some(20.0), 40), (1_000.0, Some(2_000.0), 10)]),
+            ("b", vec![(5_000.0, None, 10)]),
         ] {
-            let row = json!({"pool": "m", "tenant": tenant, "requests": 1, "ttft_buckets": buckets});
-            traffic.add(json!({"seconds": 9, "rows": [row]})).unwrap();
+            let rows = vec![page::Row {
+                pool: "m".into(),
+                tenant: tenant.into(),
+                requests: 1,
+                ttft_buckets,
+                ..page::Row::default()
+            }];
+            traffic.add(&page::Table { seconds: 9, rows });
         }
         let of = |table: &Table, name: &str| table[&(name.to_owned(), String::new())].latencies();
         assert_eq!(of(&traffic.by_pool, "m"), [Some(16.25), Some(5_000.0), None, None]);

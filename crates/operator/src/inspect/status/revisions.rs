@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use cairn_cli::output;
 use cairn_proto::v1::StatusReply;
-use serde::{Deserialize, Serialize};
+use cairn_router::pages::revisions::{Revision, Revisions};
+use serde::Serialize;
 
 use crate::inspect::access::{AccessArgs, Routers};
 
@@ -18,19 +19,6 @@ pub(super) struct Comparison {
     coverage: String,
     /// What the figures lack.
     gaps: Vec<String>,
-}
-
-/// One revision of one role.
-#[derive(Deserialize, Serialize)]
-struct Revision {
-    pool: String,
-    role: String,
-    revision: String,
-    engines: u64,
-    requests: u64,
-    failures: u64,
-    /// The time for equal work, relative to the fastest revision.
-    time_factor: Option<f64>,
 }
 
 /// Whether a role has several revisions, or a rollout has left a finding.
@@ -52,20 +40,16 @@ impl Comparison {
     }
 
     async fn of_routers(routers: &mut Routers, access: &AccessArgs) -> anyhow::Result<Self> {
-        let pages = routers.read(access, "revisions").await?;
+        let pages = routers.read::<Revisions>(access, "revisions").await?;
         let missing = routers.missing.iter();
         let missing = missing.map(|router| format!("the router {} is missing ({})", router.place(), router.cause));
         let doubts = routers.doubts.iter();
         let doubts = doubts.map(|doubt| format!("routers may be missing, because {doubt}; name all with --router"));
         let gaps: Vec<String> = missing.chain(doubts).collect();
         ensure!(!pages.is_empty() || !gaps.is_empty(), "no router runs");
-        let mut parts = Vec::new();
-        for (url, mut page) in pages {
-            let part = serde_json::from_value::<Vec<Revision>>(page["revisions"].take());
-            parts.extend(part.with_context(|| format!("{url} returned an unknown format"))?);
-        }
+        let parts = pages.into_iter().flat_map(|(_, page)| page.revisions);
         Ok(Self {
-            revisions: sum(parts),
+            revisions: sum(parts.collect()),
             coverage: routers.coverage(),
             gaps,
         })

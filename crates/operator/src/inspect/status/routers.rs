@@ -2,6 +2,7 @@
 
 use cairn_cli::output;
 use cairn_proto::v1::StatusReply;
+use serde::de::IgnoredAny;
 
 use super::revisions::{Comparison, is_rolling_out};
 use crate::inspect::IndexAccess;
@@ -32,7 +33,7 @@ impl OfRouters {
             Vec::new()
         });
         let mut routers = Routers::discover(access, urls, Some((index, status))).await;
-        if let Err(error) = routers.read(access, "status").await {
+        if let Err(error) = routers.read::<IgnoredAny>(access, "status").await {
             output::note(format!("warning: continuing without the routers ({error:#})"));
         }
         routers.warn();

@@ -2,9 +2,10 @@
 
 use std::cmp::Ordering;
 
+use cairn_router::pages::fleet::Worker;
 use clap::ValueEnum;
 
-use super::fleet::{Worker, percent};
+use super::fleet::percent;
 
 /// A column. The order is that of the table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
@@ -91,6 +92,7 @@ impl Column {
 
     /// The text of a worker's cell.
     pub fn text(self, worker: &Worker) -> String {
+        let cached = worker.cached.unwrap_or_default();
         match self {
             Self::Worker => worker.worker.clone(),
             Self::State => worker.state.replace('_', " "),
@@ -98,29 +100,30 @@ impl Column {
             Self::Role => worker.role.clone(),
             Self::InFlight => worker.in_flight.to_string(),
             Self::Waiting => worker.waiting.to_string(),
-            Self::KvInUse => worker.kv_usage.map_or_else(|| "-".to_owned(), percent),
-            Self::GpuCache => match (worker.gpu_tokens, worker.gpu_capacity_tokens) {
-                (Some(tokens), Some(capacity)) if capacity > 0 => percent(tokens as f64 / capacity as f64),
-                (tokens, _) => short(tokens),
+            Self::KvInUse => worker
+                .kv_usage
+                .map_or_else(|| "-".to_owned(), |share| percent(share.into())),
+            Self::GpuCache => match cached.gpu_capacity_tokens {
+                0 => short(cached.gpu_tokens),
+                capacity => percent(cached.gpu_tokens as f64 / capacity as f64),
             },
-            Self::CpuCache => short(worker.cpu_tokens),
-            Self::Shared => short(worker.shared_tokens),
+            Self::CpuCache => short(cached.cpu_tokens),
+            Self::Shared => short(cached.shared_tokens),
             Self::CacheData => worker.sync_state.replace('_', " "),
         }
     }
 
     fn number(self, worker: &Worker) -> f64 {
         let number = match self {
-            Self::InFlight => Some(worker.in_flight as f64),
-            Self::Waiting => Some(worker.waiting as f64),
-            Self::KvInUse => worker.kv_usage,
-            Self::GpuCache => worker.gpu_tokens.map(|tokens| {
-                // By share where the capacity is known, as in the table.
-                let capacity = worker.gpu_capacity_tokens.unwrap_or_default().max(1);
-                tokens as f64 / capacity as f64
-            }),
-            Self::CpuCache => worker.cpu_tokens.map(|tokens| tokens as f64),
-            Self::Shared => worker.shared_tokens.map(|tokens| tokens as f64),
+            Self::InFlight => Some(worker.in_flight.into()),
+            Self::Waiting => Some(worker.waiting.into()),
+            Self::KvInUse => worker.kv_usage.map(f64::from),
+            // By share where the capacity is known, as in the table.
+            Self::GpuCache => worker
+                .cached
+                .map(|cached| cached.gpu_tokens as f64 / cached.gpu_capacity_tokens.max(1) as f64),
+            Self::CpuCache => worker.cached.map(|cached| cached.cpu_tokens as f64),
+            Self::Shared => worker.cached.map(|cached| cached.shared_tokens as f64),
             Self::Worker | Self::State | Self::Pool | Self::Role | Self::CacheData => None,
         };
         number.unwrap_or(-1.0)
@@ -137,13 +140,13 @@ impl Column {
     }
 }
 
-/// A number of tokens, such as `48K`; `-` if 0 or unknown.
-fn short(tokens: Option<u64>) -> String {
+/// A number of tokens, such as `48K`; `-` if 0.
+fn short(tokens: u64) -> String {
     match tokens {
-        None | Some(0) => "-".to_owned(),
-        Some(n @ 1..1_000) => n.to_string(),
-        Some(n @ 1_000..1_000_000) => format!("{}K", n / 1_000),
-        Some(n) => format!("{:.1}M", n as f64 / 1e6),
+        0 => "-".to_owned(),
+        1..1_000 => tokens.to_string(),
+        1_000..1_000_000 => format!("{}K", tokens / 1_000),
+        _ => format!("{:.1}M", tokens as f64 / 1e6),
     }
 }
 

@@ -1,98 +1,36 @@
-//! The router's page of workers, and what happened in the last minute.
+//! The head of the screen: the router, and what happened in the last minute.
 
-use anyhow::Context;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use cairn_router::pages::fleet::Fleet;
+use cairn_router::pages::history::{Counts, Samples};
+use cairn_router::pages::status::ViewState;
+use serde::Serialize;
 
-/// The part of `/cairn/fleet` that the table shows.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub struct Fleet {
-    /// Name of the router.
-    pub router: String,
-    /// Number of the routers whose requests the summary lacks.
-    #[serde(default)]
-    pub other_routers: usize,
-    /// Requests that the router is serving.
-    pub in_flight: u64,
-    /// The router's copy of the index.
-    pub view: View,
-    /// Number of all workers.
-    pub workers_total: usize,
-    /// The workers.
-    pub workers: Vec<Worker>,
+/// One line about the router.
+pub fn summary(fleet: &Fleet, last_minute: &LastMinute) -> String {
+    let ready = fleet.workers.iter().filter(|worker| worker.state == "ready").count();
+    let optional = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
+    let part = match fleet.other_routers {
+        0 => String::new(),
+        others => format!(" (1 of {} routers)", others + 1),
+    };
+    format!(
+        "{}{part}  {ready} of {} workers ready  {} in flight  {:.1} requests/s  {} tokens reused  TTFT p95 {}",
+        fleet.router,
+        fleet.workers_total,
+        fleet.in_flight,
+        last_minute.requests_per_s,
+        optional(last_minute.reused_share.map(percent)),
+        optional(last_minute.ttft_p95_ms.map(|ms| format!("{ms:.0} ms"))),
+    )
 }
 
-/// State of the router's copy of the index.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub struct View {
-    /// `current`, `last` or `absent`.
-    pub state: String,
-}
-
-/// One worker. Workers that aren't in the index have no cache data.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct Worker {
-    /// The engine's URL and the rank.
-    pub worker: String,
-    /// Name of the worker's pool.
-    pub pool: String,
-    /// `both`, `prefill` or `decode`.
-    pub role: String,
-    /// `ready`, or why the worker gets no requests.
-    pub state: String,
-    /// `exact`, or why the index doesn't know the worker's caches exactly.
-    pub sync_state: String,
-    /// Requests from all routers.
-    pub in_flight: u64,
-    /// Requests in flight without a first token.
-    pub waiting: u64,
-    /// Share of the KV cache that running requests use.
-    pub kv_usage: Option<f64>,
-    /// Cached tokens in GPU memory.
-    pub gpu_tokens: Option<u64>,
-    /// Most tokens that fit there; 0: unknown.
-    pub gpu_capacity_tokens: Option<u64>,
-    /// Cached tokens in CPU memory.
-    pub cpu_tokens: Option<u64>,
-    /// Cached tokens in shared storage.
-    pub shared_tokens: Option<u64>,
-}
-
-impl Fleet {
-    /// Reads the page.
-    pub fn parse(page: Value) -> anyhow::Result<Self> {
-        serde_json::from_value(page)
-            .context("the router's page of workers has another format; use its release of cairn")
-    }
-
-    /// One line about the router.
-    pub fn summary(&self, last_minute: &LastMinute) -> String {
-        let ready = self.workers.iter().filter(|worker| worker.state == "ready").count();
-        let optional = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
-        let part = match self.other_routers {
-            0 => String::new(),
-            others => format!(" (1 of {} routers)", others + 1),
-        };
-        format!(
-            "{}{part}  {ready} of {} workers ready  {} in flight  {:.1} requests/s  {} tokens reused  TTFT p95 {}",
-            self.router,
-            self.workers_total,
-            self.in_flight,
-            last_minute.requests_per_s,
-            optional(last_minute.reused_share.map(percent)),
-            optional(last_minute.ttft_p95_ms.map(|ms| format!("{ms:.0} ms"))),
-        )
-    }
-
-    /// The problem with the router's copy of the index; empty if there is none.
-    pub fn view_problem(&self) -> &'static str {
-        match self.view.state.as_str() {
-            "current" => "",
-            // Also if none is configured.
-            "absent" => "without an index",
-            _ => "the index doesn't respond",
-        }
+/// The problem with the router's copy of the index; empty if there is none.
+pub fn view_problem(fleet: &Fleet) -> &'static str {
+    match fleet.view.state {
+        ViewState::Current => "",
+        // Also if none is configured.
+        ViewState::Absent => "without an index",
+        ViewState::Last | ViewState::Other(_) => "the index doesn't respond",
     }
 }
 
@@ -116,24 +54,21 @@ pub struct LastMinute {
 }
 
 impl LastMinute {
-    /// Reads the samples of `/cairn/history`.
-    pub fn parse(history: &Value) -> Self {
-        let samples = history["samples"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let sum = |key: &str| samples.iter().filter_map(|sample| sample[key].as_f64()).sum::<f64>();
-        let seconds = samples.len() as f64 * history["step_ms"].as_f64().unwrap_or_default() / 1e3;
-        let share = |part: &str, whole: &str| {
-            Some(sum(whole))
-                .filter(|whole| *whole > 0.0)
-                .map(|whole| sum(part) / whole)
-        };
+    /// Adds up the samples.
+    pub fn of(history: &Samples) -> Self {
+        let samples = &history.samples;
+        let sum = |count: fn(&Counts) -> u64| samples.iter().map(|sample| count(&sample.counts) as f64).sum::<f64>();
+        let seconds = samples.len() as f64 * history.step_ms as f64 / 1e3;
+        let share = |part: f64, whole: f64| (whole > 0.0).then(|| part / whole);
+        let reported = share(sum(|c| c.reported_cached_tokens), sum(|c| c.reported_prompt_tokens));
+        let predicted = share(sum(|c| c.predicted_tokens), sum(|c| c.prompt_tokens));
         Self {
-            requests_per_s: if seconds > 0.0 { sum("requests") / seconds } else { 0.0 },
-            failures: sum("failures"),
-            reused_share: share("reported_cached_tokens", "reported_prompt_tokens")
-                .or_else(|| share("predicted_tokens", "prompt_tokens")),
+            requests_per_s: share(sum(|c| c.requests), seconds).unwrap_or(0.0),
+            failures: sum(|c| c.failures),
+            reused_share: reported.or(predicted),
             ttft_p95_ms: samples
                 .iter()
-                .filter_map(|sample| sample["ttft_p95_ms"].as_f64())
+                .filter_map(|sample| sample.ttft_p95_ms)
                 .max_by(f64::total_cmp),
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
+use cairn_router::pages::fleet::Worker;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
@@ -10,9 +11,8 @@ use ratatui::text::{Line, Text};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 use ratatui::{DefaultTerminal, Frame};
 
-use super::Update;
 use super::columns::Column;
-use super::fleet::Worker;
+use super::{Update, fleet, queue};
 
 /// Longest wait for a key before new data is looked for.
 const KEY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -148,7 +148,7 @@ impl Screen {
     }
 
     fn draw(&mut self, frame: &mut Frame<'_>) {
-        let summary = self.update.fleet.summary(&self.update.last_minute);
+        let summary = fleet::summary(&self.update.fleet, &self.update.last_minute);
         let is_narrow = summary.chars().count() > usize::from(frame.area().width);
         let [head, alert, body, foot] = Layout::vertical([
             Constraint::Length(if is_narrow { 2 } else { 1 }),
@@ -160,7 +160,7 @@ impl Screen {
         frame.render_widget(Paragraph::new(summary).wrap(Wrap { trim: true }).bold(), head);
         let problem = match &self.problem {
             Some(problem) => format!("old data: {problem}"),
-            None => self.update.fleet.view_problem().to_owned(),
+            None => fleet::view_problem(&self.update.fleet).to_owned(),
         };
         frame.render_widget(Line::from(problem).red(), alert);
         if self.shows_queue {
@@ -202,7 +202,7 @@ impl Screen {
     }
 
     fn draw_queue(&mut self, frame: &mut Frame<'_>, area: Rect) {
-        let [pools, waiting] = self.update.queue.tables();
+        let [pools, waiting] = queue::tables(&self.update.queue);
         let height = u16::try_from(pools.len() + 1).unwrap_or(u16::MAX).min(area.height / 2);
         let [above, below] = Layout::vertical([Constraint::Length(height), Constraint::Min(2)]).areas(area);
         frame.render_widget(text_table(pools), above);

@@ -9,7 +9,9 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
+
+use crate::pages::explanation::ComputedTokens;
+use crate::pages::savings as page;
 
 /// A counter of seconds.
 type Seconds = Counter<f64, std::sync::atomic::AtomicU64>;
@@ -137,18 +139,25 @@ impl ComputedTotals {
         self
     }
 
-    pub(super) fn to_json(&self) -> Value {
-        let with_seconds = |&(cause, tokens, seconds): &(Cause, u64, f64)| {
-            let mut row = row(cause, tokens);
-            row["seconds"] = json!(seconds);
-            row
+    pub(super) fn rows(&self) -> Vec<page::Computed> {
+        let describe = |&(cause, tokens, seconds): &(Cause, u64, f64)| page::Computed {
+            cause: cause.as_str().into(),
+            tokens,
+            text: cause.text().into(),
+            remedy: cause.remedy().into(),
+            seconds,
         };
         let rows = self.0.iter().filter(|(_, tokens, _)| *tokens > 0);
-        rows.map(with_seconds).collect()
+        rows.map(describe).collect()
     }
 }
 
-/// The tokens of a cause, with its words for operators.
-pub(crate) fn row(cause: Cause, tokens: u64) -> Value {
-    json!({"cause": cause.as_str(), "tokens": tokens, "text": cause.text(), "remedy": cause.remedy()})
+/// The tokens of a cause in one prompt, with its words for operators.
+pub(crate) fn row(cause: Cause, tokens: u64) -> ComputedTokens {
+    ComputedTokens {
+        cause: cause.as_str().into(),
+        tokens,
+        text: cause.text().into(),
+        remedy: cause.remedy().into(),
+    }
 }

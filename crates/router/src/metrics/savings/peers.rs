@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+
+use crate::pages::savings::Peer;
 
 /// Maximum number of workers that are counted by name. Workers come and go.
 const PEERS_MAX: usize = 1_024;
@@ -45,17 +46,15 @@ impl PeerCounters {
     }
 
     /// The increase of the counters since `before`.
-    pub(super) fn json(&self, before: Option<&SentByPeer>) -> Value {
+    pub(super) fn rows(&self, before: Option<&SentByPeer>) -> Vec<Peer> {
         let row = |(key, now): (&(String, String), &Sent)| {
             let before = before.and_then(|before| before.get(key)).copied().unwrap_or_default();
-            (now.fetches > before.fetches).then(|| {
-                json!({
-                    "pool": key.0,
-                    "worker": key.1,
-                    "fetches": now.fetches - before.fetches,
-                    "empty_fetches": now.empty_fetches - before.empty_fetches,
-                    "tokens": now.tokens - before.tokens,
-                })
+            (now.fetches > before.fetches).then(|| Peer {
+                pool: key.0.clone(),
+                worker: key.1.clone(),
+                fetches: now.fetches - before.fetches,
+                empty_fetches: now.empty_fetches - before.empty_fetches,
+                tokens: now.tokens - before.tokens,
             })
         };
         self.0.lock().iter().filter_map(row).collect()

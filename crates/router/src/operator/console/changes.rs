@@ -3,7 +3,7 @@
 use cairn_index::{Change, Event, EventKind, History};
 
 use crate::operator::Operator;
-use crate::operator::recent::Entry;
+use crate::pages::fleet::Entry;
 
 /// Maximum number of entries of each of the index's lists.
 const LATEST_MAX: usize = 200;
@@ -13,7 +13,7 @@ pub(super) fn by_operators(operator: &Operator) -> Vec<Entry> {
     let history: History = operator.cluster.view().index().registry().history.clone();
     let entry = |change: &Change| Entry {
         at_ms: change.at_ms,
-        kind: "change",
+        kind: "change".into(),
         pool: String::new(),
         detail: match change.author.as_str() {
             "" => format!("{}: {}", change.action, change.detail),
@@ -32,7 +32,7 @@ pub(super) fn of_index(operator: &Operator) -> Vec<Entry> {
     let is_new = |event: &&Event| ![EventKind::EnginesJoined, EventKind::EnginesLeft].contains(&event.kind);
     let entry = |event: &Event| Entry {
         at_ms: event.at_ms,
-        kind: event.kind.as_str(),
+        kind: event.kind.as_str().into(),
         pool: event.pool.clone(),
         detail: match event.check.as_str() {
             "" => event.detail.clone(),

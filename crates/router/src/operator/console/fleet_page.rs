@@ -1,15 +1,13 @@
 //! The page of workers: state, load, and cached tokens by tier.
 
-use bytes::Bytes;
 use cairn_index::{IndexState, Role, Tier};
-use cairn_routing::{BreakerState, Condition, Load, ViewState};
-use serde::Serialize;
+use cairn_routing::{BreakerState, Condition, Load};
 
 use super::{changes, slos};
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
-use crate::operator::pool_summaries::{self, pool_summary_json};
-use crate::operator::{Operator, demand};
+use crate::operator::{Operator, demand, findings, pool_summaries};
+use crate::pages::fleet::{self as page, Cached, Fleet, Model};
 
 /// Maximum number of workers on the page.
 const WORKERS_MAX: usize = 10_000;
@@ -18,87 +16,8 @@ const CHARTS_MS: u64 = 3_600_000;
 /// Unit of [`Load::kv_usage`].
 const KV_USAGE_FULL: f32 = 1_024.0;
 
-#[derive(Serialize)]
-struct Page<'a> {
-    router: &'a str,
-    /// The number of further routers, whose requests the console doesn't show.
-    other_routers: usize,
-    /// Whether the history leaves out the TTFT of a class.
-    has_batch_class: bool,
-    version: &'static str,
-    /// The source of the router's tenants, pools and queue, and its version of the cluster's.
-    configuration: serde_json::Value,
-    at_ms: u64,
-    draining: bool,
-    in_flight: usize,
-    view: ViewRow,
-    findings: serde_json::Value,
-    /// The SLOs in force, as texts.
-    slos: Vec<String>,
-    /// The operators' changes that the charts can show.
-    changes: Vec<crate::operator::recent::Entry>,
-    pools: Vec<PoolRow<'a>>,
-    /// The summary of each pool, with this router's requests.
-    models: Vec<serde_json::Value>,
-    /// Number of all workers, listed or not.
-    workers_total: usize,
-    workers: Vec<WorkerRow<'a>>,
-}
-
-#[derive(Serialize)]
-struct ViewRow {
-    state: &'static str,
-    node: String,
-    applied_index: u64,
-    age_ms: u64,
-}
-
-#[derive(Serialize)]
-struct PoolRow<'a> {
-    pool: &'a str,
-    models: &'a [String],
-    workers: usize,
-    ready: usize,
-    roles: Vec<demand::RoleSupply>,
-}
-
-#[derive(Serialize)]
-struct WorkerRow<'a> {
-    worker: String,
-    id: u32,
-    pool: &'a str,
-    host: &'a str,
-    /// Name of the worker's lockstep group.
-    group: Option<&'a str>,
-    engine: &'static str,
-    role: &'static str,
-    state: &'static str,
-    /// Whether an operator drains the worker, whatever the state.
-    draining: bool,
-    /// Whether a batch job has borrowed the worker.
-    lent: bool,
-    /// `exact`, or why the index doesn't know the caches exactly.
-    sync_state: &'static str,
-    in_flight: u32,
-    waiting: u32,
-    /// Share of the KV cache that running requests use, by the engine's report.
-    kv_usage: Option<f32>,
-    #[serde(flatten)]
-    cached: Option<Cached>,
-}
-
-/// Cached tokens by tier.
-#[derive(Clone, Copy, Default, Serialize)]
-struct Cached {
-    gpu_tokens: u64,
-    /// 0: unknown.
-    gpu_capacity_tokens: u64,
-    cpu_tokens: u64,
-    shared_tokens: u64,
-}
-
 /// Makes the page.
-pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
+pub(super) fn make(operator: &Operator, at_ms: u64) -> Fleet {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
     // Each lock is held as briefly as possible, because every request needs the locks.
@@ -123,25 +42,26 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             .collect()
     };
     let rows = listed.iter().zip(loads).zip(caches);
-    let workers: Vec<WorkerRow<'_>> = rows
+    let workers: Vec<page::Worker> = rows
         .map(
-            |(((pool, worker), (load, breaker, condition, lent)), cached)| WorkerRow {
+            |(((pool, worker), (load, breaker, condition, lent)), cached)| page::Worker {
                 worker: worker.name(),
                 id: worker.id.0,
-                pool: &pool.name,
-                host: &worker.spec.host,
-                group: worker.group().map(|group| group.name.as_str()),
-                engine: worker.spec.engine_type().as_str(),
+                pool: pool.name.clone(),
+                host: worker.spec.host.clone(),
+                group: worker.group().map(|group| group.name.clone()),
+                engine: worker.spec.engine_type().as_str().into(),
                 role: match worker.spec.role {
                     Role::Prefill => "prefill",
                     Role::Decode => "decode",
                     Role::Both => "both",
                     Role::Store => "store",
-                },
-                state: state(worker, breaker, condition),
+                }
+                .into(),
+                state: state(worker, breaker, condition).into(),
                 draining: worker.draining,
                 lent,
-                sync_state: worker.sync_state_name(condition),
+                sync_state: worker.sync_state_name(condition).into(),
                 in_flight: load.in_flight(),
                 waiting: load.waiting(),
                 kv_usage: load
@@ -153,9 +73,9 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
         )
         .collect();
     let mut rest = workers.iter();
-    let pools = fleet.pools.iter().map(|pool| PoolRow {
-        pool: &pool.name,
-        models: &pool.models,
+    let pools = fleet.pools.iter().map(|pool| page::Pool {
+        pool: pool.name.clone(),
+        models: pool.models.clone(),
         workers: pool.workers.len(),
         // The rows have the order of the pools.
         ready: rest
@@ -168,8 +88,8 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             false => Vec::new(),
         },
     });
-    let page = Page {
-        router: &operator.name,
+    Fleet {
+        router: operator.name.clone(),
         other_routers: operator
             .cluster
             .routers
@@ -178,33 +98,27 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             .filter(|router| router.name != operator.name)
             .count(),
         has_batch_class: operator.metrics.traffic.has_batch_class(),
-        version: cairn_telemetry::RELEASE,
-        configuration: crate::operator::findings::configuration::to_json(operator),
+        version: cairn_telemetry::RELEASE.into(),
+        configuration: findings::configuration::for_pages(operator),
         at_ms,
         draining: operator.admission.is_draining(),
         in_flight: operator.admission.in_flight(),
-        view: ViewRow {
-            state: match view.state() {
-                ViewState::Absent => "absent",
-                ViewState::Last => "last",
-                ViewState::Current => "current",
-            },
+        view: page::View {
+            state: view.state().into(),
             node: view.node(),
             applied_index: view.applied(),
             age_ms: view.age_ms(),
         },
-        findings: crate::operator::findings::for_console(operator),
+        findings: findings::for_console(operator),
         slos: slos::in_force(&operator.cluster.live.queue(), &fleet),
         changes: (changes::by_operators(operator).into_iter())
             .take_while(|change| change.at_ms + CHARTS_MS > at_ms)
             .collect(),
         pools: pools.collect(),
-        models: pool_summaries::all(operator).iter().map(pool_summary_json).collect(),
+        models: pool_summaries::all(operator).iter().map(Model::from).collect(),
         workers_total: fleet.workers().count(),
         workers,
-    };
-    // Strings and numbers can always be written as JSON.
-    serde_json::to_vec(&page).unwrap_or_default().into()
+    }
 }
 
 /// Whether a worker takes requests, and if not, why.

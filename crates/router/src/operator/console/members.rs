@@ -9,6 +9,7 @@ use cairn_proto::v1::feed_client::FeedClient;
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, findings};
+use crate::pages::finding::Finding;
 
 /// Largest age of the list.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(2);
@@ -80,9 +81,9 @@ fn rows(members: &[v1::Member]) -> Value {
     let findings = members.iter().filter_map(|member| {
         let fault = Fault::of_index_node(member.id, &member.role, member.term, &member.disk_alarm, has_leader)?;
         let place = format!("Index node {} ({})", member.id, member.address);
-        Some(findings::json_of(&findings::error_of(fault, place)))
+        Some(Finding::from(findings::error_of(fault, place)))
     });
-    json!({ "members": members.iter().map(row).collect::<Value>(), "findings": findings.collect::<Value>(), "error": null })
+    json!({ "members": members.iter().map(row).collect::<Value>(), "findings": Vec::from_iter(findings), "error": null })
 }
 
 #[cfg(test)]

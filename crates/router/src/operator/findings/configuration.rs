@@ -4,13 +4,13 @@ use cairn_checks::Check;
 use cairn_checks::thresholds::VIEW_AGE_MS_MAX;
 use cairn_proto::v1::RouterState;
 use cairn_routing::ViewState;
-use serde_json::{Value, json};
 
 use super::list::{ERROR, Findings};
 use crate::access::rule::Clients;
 use crate::config::Follow;
 use crate::live::document::Fingerprints;
 use crate::operator::Operator;
+use crate::pages::configuration::{Configuration, Source};
 
 /// The router's state, for the index.
 pub(super) fn state(operator: &Operator) -> RouterState {
@@ -54,17 +54,20 @@ fn keys_for_index(operator: &Operator) -> Fingerprints {
 }
 
 /// The same for operators' pages, with the digests.
-pub(crate) fn to_json(operator: &Operator) -> Value {
+pub(crate) fn for_pages(operator: &Operator) -> Configuration {
     let live = &operator.cluster.live;
     let stamp = Some(live.progress.lock().stamp).filter(|stamp| stamp.number > 0);
-    json!({
-        "follow": operator.config.follow,
-        "version": stamp.map(|stamp| stamp.number),
-        "applied_at_ms": stamp.map(|stamp| stamp.at_ms),
-        "needs_key": live.tenants.are_required(),
-        "tenants": live.tenants.count(),
-        "digests": live.sections().digests,
-    })
+    Configuration {
+        follow: match operator.config.follow {
+            Follow::File => Source::File,
+            Follow::Cluster => Source::Cluster,
+        },
+        version: stamp.map(|stamp| stamp.number),
+        applied_at_ms: stamp.map(|stamp| stamp.at_ms),
+        needs_key: live.tenants.are_required(),
+        tenants: live.tenants.count(),
+        digests: live.sections().digests.clone(),
+    }
 }
 
 pub(super) fn check(operator: &Operator, findings: &mut Findings) {

@@ -2,19 +2,10 @@
 
 use std::collections::VecDeque;
 
-use serde::Serialize;
+use crate::pages::fleet::Entry;
 
 /// Number of changes kept.
 const CHANGES_MAX: usize = 200;
-
-/// One entry of the view *Events*, or one mark in the charts.
-#[derive(Clone, Serialize)]
-pub(crate) struct Entry {
-    pub at_ms: u64,
-    pub kind: &'static str,
-    pub pool: String,
-    pub detail: String,
-}
 
 /// The SLOs that this router has had.
 #[derive(Default)]
@@ -30,7 +21,7 @@ impl SloChanges {
             self.changes.truncate(CHANGES_MAX - 1);
             self.changes.push_front(Entry {
                 at_ms,
-                kind: "slos_changed",
+                kind: "slos_changed".into(),
                 pool: String::new(),
                 detail: if slos.is_empty() {
                     "no SLOs".into()
