@@ -71,6 +71,7 @@ pub const WAITING: &[Check] = &[
 /// These parts run on real time and keep a core busy. They bear a neighbour that does the same.
 #[rustfmt::skip]
 pub const BUSY: &[Check] = &[
+    ("old-tests", PYTHON, Run("tests/last_release/old_tests.sh")),
     ("real", VLLM, Pytest("tests/real --soak -m soak --part real")),
     ("real-newest", VLLM, Pytest("tests/real --soak -m soak --part real-newest --newest-vllm")),
     ("paced-recipes", PACED, Pytest("tests/paced --soak -m soak --part paced-recipes --newest-vllm")),
