@@ -17,6 +17,7 @@ from testkit import ROOT, cairn_binary
 RUNS = ROOT / "tests/fixtures/gpu"
 TTFT_S, TPOT_S = 10, 0.05
 FLEET = f"--engines 6 --capacity-tokens 298368 --block-size 64 --seeds 1 --no-sizing --json --slo-ttft {TTFT_S}s --slo-tpot {TPOT_S}s"
+KV = f"--policies kv --target-ttft {TTFT_S}s --target-tpot {TPOT_S}s"
 # The rule of the profiles, for a model with 16 heads.
 WAVE_TOKENS = 132 * 128 // 16
 
@@ -28,7 +29,7 @@ def recorded(start: int, name: str) -> list[dict[str, str]]:
 
 @functools.cache
 def costs() -> dict[str, float]:
-    """Fits the costs of a step to all steps of the six engines, by least squares. The fit sees no request's times."""
+    """Fits the costs of a step to the six engines' steps in the first two starts, by least squares. The fit sees no request's times."""
     steps = [step for start in (1, 2) for step in recorded(start, "steps") if step["engine"].startswith("engine")]
     columns = "step_ms", "decode_context", "prefills", "prefill_tokens", "prefill_pairs"
     ms, decode_context, prefills, tokens, pairs = np.array([[step[name] for step in steps] for name in columns], dtype=float)
@@ -53,12 +54,12 @@ def costs() -> dict[str, float]:
     return json.loads((RUNS / "costs.json").read_text()) | best | {"attention_wave_tokens": WAVE_TOKENS}
 
 
-def played(data: Path) -> list[dict]:
-    """Mooncake's conversations from second 600 on, for 135 s at half speed. Each request gets a random moment of its 3 s."""
+def played(data: Path, speed: float) -> list[dict]:
+    """Mooncake's conversations from second 600 on, for 135 s. Each request gets a random moment of its 3 s."""
     draw = random.Random(1)
     rows = map(json.loads, gzip.decompress((data / "mooncake_conversation.jsonl.gz").read_bytes()).splitlines())
     moved = (
-        row | {"timestamp": 2 * (row["timestamp"] + draw.randrange(3_000) - 600_000), "output_length": min(row["output_length"], 600)}
+        row | {"timestamp": (row["timestamp"] + draw.randrange(3_000) - 600_000) / speed, "output_length": min(row["output_length"], 600)}
         for row in rows
     )
     return sorted((row for row in moved if 0 <= row["timestamp"] < 135_000), key=lambda row: row["timestamp"])
@@ -70,17 +71,18 @@ def is_in_time(request: dict[str, str]) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("start", "run", "options"),
+    ("start", "speed", "run", "options"),
     [
-        (1, "chat600-kv", f"--policies kv --target-ttft {TTFT_S}s --target-tpot {TPOT_S}s"),
-        (2, "chat600-least-tokens", "--policies least-tokens"),
-        (2, "chat600-to384-least-tokens", "--policies least-tokens --step-tokens 384"),
+        (1, 0.5, "chat600-kv", KV),
+        (2, 0.5, "chat600-least-tokens", "--policies least-tokens"),
+        (2, 0.5, "chat600-to384-least-tokens", "--policies least-tokens --step-tokens 384"),
+        (3, 0.55, "chat600-kv", KV),
     ],
-    ids=["kv", "least-tokens", "small steps"],
+    ids=["kv", "least-tokens", "small steps", "outside of the fit"],
 )
-def test_slo_attainment_is_within_three_points(tmp_path, start, run, options):
+def test_slo_attainment_is_within_three_points(tmp_path, start, speed, run, options):
     data = os.environ.get("CAIRN_DATA") or pytest.skip("the public traces are missing: set CAIRN_DATA")
-    rows = played(Path(data))
+    rows = played(Path(data), speed)
     requests = [request for request in recorded(start, "requests") if request["run"] == run]
     assert sorted(row["input_length"] for row in rows) == sorted(int(request["prompt"]) for request in requests)
     (tmp_path / "trace").write_text("".join(json.dumps(row) + "\n" for row in rows))
