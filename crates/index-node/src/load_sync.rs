@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
 use cairn_proto::v1::{
-    Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, RoutersReply, SoftFrame, SoftFrames,
+    Finding, LoadReport, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, RoutersReply, SoftFrame,
+    SoftFrames,
 };
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -222,10 +223,22 @@ impl LoadHub {
 
     /// The sources whose engines are unresponsive or report being unhealthy.
     pub(crate) fn unreachable_sources(&self) -> HashSet<String> {
+        self.sources_with(|load| !load.healthy)
+    }
+
+    /// The sources whose latest load report meets a condition.
+    pub(crate) fn sources_with(&self, condition: impl Fn(&LoadReport) -> bool) -> HashSet<String> {
         let table = self.table.lock();
-        let unreachable = |kept: &Entry| matches!(&kept.frame.frame, Some(Frame::Load(load)) if !load.healthy);
-        let loads = table.loads.iter().filter(|(_, kept)| unreachable(kept));
+        let fits = |kept: &Entry| matches!(&kept.frame.frame, Some(Frame::Load(load)) if condition(load));
+        let loads = table.loads.iter().filter(|(_, kept)| fits(kept));
         loads.map(|(source, _)| source.clone()).collect()
+    }
+
+    /// Whether a router reports revoked keys that the index may lack.
+    pub(crate) fn knows_revoked_keys(&self) -> bool {
+        let RoutersReply { routers, absent } = self.routers();
+        let mut states = routers.iter().chain(&absent).flat_map(|router| &router.state);
+        states.any(|state| !state.revoked_keys.is_empty())
     }
 
     /// The release of each source's agent.

@@ -63,7 +63,7 @@ pub struct Event {
     pub check: String,
     /// The number of engines or findings that the event stands for.
     pub count: u32,
-    /// The pool's engines after some have joined or left. For a loss, the engines before it, or 0 if it has as many again.
+    /// The pool's engines after some have left, or the most after some have joined. For a loss, the engines before it, or 0 if it has as many again.
     pub engines: u32,
     /// The first names, and a finding's problem.
     pub detail: String,

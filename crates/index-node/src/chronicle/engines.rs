@@ -1,6 +1,6 @@
 //! Compares each pool's engines with those that its last events have described.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use cairn_index::{Change, Event, EventKind, LeaseState, Registry};
 
@@ -25,6 +25,8 @@ pub(super) struct Engines {
     /// The version of the registry that was compared last.
     version: Option<u64>,
     pools: BTreeMap<String, Pool>,
+    /// A source of each engine that the node has only read from its disk, by URL. In a backup, such an engine may be long gone.
+    unheard: BTreeMap<String, String>,
 }
 
 #[derive(Default)]
@@ -49,8 +51,8 @@ struct Engine {
 struct Untold {
     kind: EventKind,
     at_ms: u64,
-    /// The pool's engines before a loss.
-    before: usize,
+    /// For a loss, the pool's engines before it, or 0 once the pool has had as many again. For a join, the most that it has had since.
+    size: usize,
 }
 
 impl Engines {
@@ -60,6 +62,15 @@ impl Engines {
             grace_ms,
             version: None,
             pools: BTreeMap::new(),
+            unheard: BTreeMap::new(),
+        }
+    }
+
+    /// Takes note of the `sources` whose agents report.
+    pub(super) fn hear(&mut self, sources: impl FnOnce() -> HashSet<String>) {
+        if !self.unheard.is_empty() {
+            let sources = sources();
+            self.unheard.retain(|_, source| !sources.contains(source));
         }
     }
 
@@ -70,6 +81,12 @@ impl Engines {
             self.compare(present(registry), now_ms);
             if self.version.replace(registry.version).is_none() {
                 self.pools.values_mut().for_each(|pool| pool.untold.clear());
+                for (_, worker) in registry.engines() {
+                    let source = registry.sources.get(&worker.source);
+                    let url = &worker.spec.engine_url;
+                    self.unheard
+                        .extend(source.map(|source| (url.clone(), source.name.clone())));
+                }
             }
         }
         self.due(now_ms)
@@ -81,15 +98,12 @@ impl Engines {
         }
         for (name, Pool { engines, untold, .. }) in &mut self.pools {
             let present = all.remove(name).unwrap_or_default();
-            let with_lease = engines
-                .values()
-                .filter(|engine| engine.lapse.is_none() && !engine.is_draining)
-                .count();
-            let mut tell = |url: &String, kind, before| {
+            let with_lease = serving(engines);
+            let mut tell = |url: &String, kind, size| {
                 // This change undoes an untold one.
                 if untold.remove(url).is_none() {
                     let at_ms = now_ms;
-                    untold.insert(url.clone(), Untold { kind, at_ms, before });
+                    untold.insert(url.clone(), Untold { kind, at_ms, size });
                 }
             };
             for engine in engines.values_mut().filter(|engine| engine.is_draining) {
@@ -97,12 +111,13 @@ impl Engines {
             }
 
             for (url, engine) in engines.extract_if(.., |url, _| !present.contains_key(url)) {
+                let was_heard = self.unheard.remove(&url).is_none();
                 let loss = engine.lapse.filter(|(lapsed_ms, _)| {
                     // An agent that returns removes its former engines before the grace ends.
                     let has_expired = now_ms + SLACK_MS >= lapsed_ms + self.grace_ms;
                     // Operators undo the drain of an engine once it has stopped for good.
                     let silent_ms = lapsed_ms.saturating_sub(self.lease_ms + SLACK_MS);
-                    has_expired && engine.drained_ms.is_none_or(|at_ms| at_ms < silent_ms)
+                    was_heard && has_expired && engine.drained_ms.is_none_or(|at_ms| at_ms < silent_ms)
                 });
                 match loss {
                     Some((_, before)) => tell(&url, EventKind::EnginesLost, before),
@@ -116,6 +131,20 @@ impl Engines {
                 });
                 engine.is_draining = state.is_draining;
                 engine.lapse = state.is_silent.then(|| engine.lapse.unwrap_or((now_ms, with_lease)));
+            }
+
+            // A later scale-in must not undo a replacement.
+            let size = serving(engines);
+            let lapses = engines.values_mut().flat_map(|engine| &mut engine.lapse);
+            lapses
+                .filter(|(_, before)| *before <= size)
+                .for_each(|(_, before)| *before = 0);
+            for own in untold.values_mut() {
+                if own.kind == EventKind::EnginesJoined {
+                    own.size = own.size.max(size);
+                } else if own.size <= size {
+                    own.size = 0;
+                }
             }
         }
     }
@@ -136,7 +165,7 @@ impl Engines {
             for kind in [EventKind::EnginesLost, EventKind::EnginesLeft, EventKind::EnginesJoined] {
                 let of_kind = || untold.iter().filter(|(_, own)| own.kind == kind);
                 let urls = Vec::from_iter(of_kind().map(|(url, _)| url.as_str()));
-                let before = of_kind().map(|(_, own)| own.before).max().unwrap_or(0);
+                let size = of_kind().map(|(_, own)| own.size).max().unwrap_or(0);
                 events.extend(of_kind().map(|(_, own)| own.at_ms).min().map(|at_ms| Event {
                     at_ms,
                     kind,
@@ -144,9 +173,8 @@ impl Engines {
                     check: String::new(),
                     count: urls.len() as u32,
                     engines: match kind {
-                        EventKind::EnginesLost if before <= present => 0,
-                        EventKind::EnginesLost => before as u32,
-                        _ => present as u32,
+                        EventKind::EnginesLost => size as u32,
+                        _ => present.max(size) as u32,
                     },
                     detail: Change::plain(&super::named(&urls)),
                 }));
@@ -156,6 +184,12 @@ impl Engines {
             .retain(|_, pool| !pool.engines.is_empty() || now_ms < pool.next_ms);
         events
     }
+}
+
+/// The number of engines with a lease and no drain.
+fn serving(engines: &BTreeMap<String, Engine>) -> usize {
+    let serves = |engine: &&Engine| engine.lapse.is_none() && !engine.is_draining;
+    engines.values().filter(serves).count()
 }
 
 fn present(registry: &Registry) -> Present {
@@ -194,7 +228,7 @@ mod tests {
         let engines = &mut Engines::new(1_000, 4_000);
         assert_eq!(step(engines, 1, "uu"), [(1, EnginesJoined, 2, 2)]);
         assert_eq!(step(engines, 5, "s-uu"), []);
-        let expected = [(9, EnginesLost, 1, 2), (5, EnginesLeft, 1, 1), (5, EnginesJoined, 1, 1)];
+        let expected = [(9, EnginesLost, 1, 0), (5, EnginesLeft, 1, 1), (5, EnginesJoined, 1, 2)];
         assert_eq!(step(engines, 9, "--u-"), expected);
         assert_eq!(step(engines, 20, ""), []);
         assert_eq!(step(engines, 69, ""), [(20, EnginesLeft, 1, 0)]);
@@ -231,6 +265,31 @@ mod tests {
             let events = steps.map(|(second, states)| step(engines, second, states));
             assert_eq!(events[2], [(steps[2].0, expected.0, 1, expected.1)], "{what}");
         }
+    }
+
+    #[test]
+    fn drain_after_a_replacement_leaves_no_gap() {
+        let engines = &mut Engines::new(1_000, 4_000);
+        step(engines, 1, "uuu");
+        for (second, states) in [(100, "suu"), (101, "suuu"), (102, "sduu")] {
+            step(engines, second, states);
+        }
+        assert_eq!(step(engines, 104, "-duu"), [(104, EnginesLost, 1, 0)]);
+
+        step(engines, 110, "-duuu");
+        step(engines, 111, "-dduu");
+        assert_eq!(step(engines, 170, "-dduu"), [(110, EnginesJoined, 1, 3)]);
+    }
+
+    #[test]
+    fn engine_that_only_a_backup_has_is_no_loss() {
+        let engines = &mut Engines::new(1_000, 4_000);
+        step(engines, 1, "uu");
+        engines.unheard = [0, 1].map(|n| (format!("http://e{n}"), format!("source-{n}"))).into();
+        engines.hear(|| ["source-1".to_owned()].into());
+        step(engines, 100, "ss");
+        let events = step(engines, 104, "--");
+        assert_eq!(events, [(104, EnginesLost, 1, 2), (104, EnginesLeft, 1, 0)]);
     }
 
     #[test]

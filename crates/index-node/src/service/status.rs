@@ -90,6 +90,7 @@ impl Service {
     pub(super) fn workers_status(&self) -> Vec<v1::WorkerStatus> {
         let node = &self.node;
         let unreachable = node.loads.unreachable_sources();
+        let asleep = node.loads.sources_with(|load| load.asleep);
         let releases = node.loads.agent_releases();
         node.consensus.read(|state| {
             let registry = state.registry();
@@ -119,6 +120,7 @@ impl Service {
                     reason: reason.to_owned(),
                     lease_live: source.lease == LeaseState::Live,
                     draining: worker.draining,
+                    asleep: asleep.contains(&source.name),
                     host: worker.spec.host.clone(),
                     agent_release: releases.get(&source.name).cloned().unwrap_or_default(),
                     revision: worker.spec.description.revision.clone().unwrap_or_default(),

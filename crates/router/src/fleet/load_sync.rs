@@ -99,8 +99,7 @@ impl LoadSync {
     }
 
     /// Tells the index and the other routers this router's findings and adapters.
-    pub(crate) fn send_notes(&self, mut notes: v1::RouterNotes) {
-        self.cluster.memory.complete_notes(&mut notes.adapters);
+    pub(crate) fn send_notes(&self, notes: v1::RouterNotes) {
         *self.notes.lock() = Some(notes);
         self.frame_wanted.notify_one();
     }
@@ -250,7 +249,7 @@ impl LoadSink for LoadSync {
                         .heard(&frame.router, url, std::time::Instant::now());
                     if let Some(notes) = frame.notes.take() {
                         self.cluster.memory.last_tenants.merge(notes.last_tenants);
-                        if self.cluster.memory.merge_notes(notes.adapters) {
+                        if self.cluster.memory.merge_notes(notes.adapters, notes.unknown_before_ms) {
                             self.cluster.rebuild();
                         }
                     }

@@ -255,25 +255,13 @@ impl Memory {
 
     /// The time before which the operators' calls are unknown, in ms since the Unix epoch: the start of the first router whose memory
     /// has reached this one. `None` if no call counts as lost.
-    pub(super) fn unknown_before_ms(&self) -> Option<u64> {
+    pub(crate) fn unknown_before_ms(&self) -> Option<u64> {
         self.stored.lock().unknown_before_ms
     }
 
-    /// Tells other routers [`Memory::unknown_before_ms`], as a reload without a pool and a name.
-    pub(super) fn complete_notes(&self, adapters: &mut Vec<KeptAdapter>) {
-        adapters.extend(self.unknown_before_ms().map(|at_ms| KeptAdapter {
-            at_ms,
-            is_reload: true,
-            ..KeptAdapter::default()
-        }));
-    }
-
-    /// Takes over the calls that another router knows, and so its time if that is earlier. Returns whether anything has changed.
-    ///
-    /// Release 0.11.0 passes the time on without `is_reload`. It has no such time, and salts no adapter by it.
-    pub(super) fn merge_notes(&self, mut adapters: Vec<KeptAdapter>) -> bool {
-        let times = adapters.extract_if(.., |entry| entry.pool.is_empty() && entry.name.is_empty());
-        let others_ms = times.filter(|entry| entry.is_reload).map(|entry| entry.at_ms).min();
+    /// Takes over the calls that another router knows, and so its [time](Memory::unknown_before_ms) if that is earlier. Returns whether
+    /// anything has changed.
+    pub(super) fn merge_notes(&self, adapters: Vec<KeptAdapter>, others_ms: Option<u64>) -> bool {
         // The calls come first, so that no fleet has the earlier time without them.
         let has_calls = self.merge(adapters);
 
@@ -373,18 +361,12 @@ mod tests {
     #[test]
     fn routers_agree_on_the_earliest_memory() {
         let [first, second] = [5, 9].map(|now_ms| Memory::new(Arc::default(), &Config::default(), now_ms));
-        let notes = |memory: &Memory| {
-            let mut adapters = memory.adapters();
-            memory.complete_notes(&mut adapters);
-            adapters
-        };
-        assert!(!first.merge_notes(notes(&second)) && second.merge_notes(notes(&first)));
-        assert_eq!((second.unknown_before_ms(), second.adapters()), (Some(5), Vec::new()));
+        let hears = |own: &Memory, other: &Memory| own.merge_notes(other.adapters(), other.unknown_before_ms());
+        assert!(!hears(&first, &second) && hears(&second, &first));
+        assert_eq!(second.unknown_before_ms(), Some(5));
 
-        let mut of_last_release = notes(&first);
-        of_last_release[0].is_reload = false;
-        assert!(second.merge_notes(of_last_release) && first.merge_notes(notes(&second)));
-        assert_eq!((first.unknown_before_ms(), second.adapters()), (None, Vec::new()));
+        assert!(second.merge_notes(Vec::new(), None) && hears(&first, &second));
+        assert_eq!(first.unknown_before_ms(), None);
     }
 
     #[test]

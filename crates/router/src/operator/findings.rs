@@ -88,6 +88,8 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
 fn notes_with(operator: &Operator, findings: Vec<Finding>) -> RouterNotes {
     RouterNotes {
         findings: findings.into_iter().take(FINDINGS_MAX).collect(),
+        // The time is read before the calls, which arrive before it.
+        unknown_before_ms: operator.cluster.memory.unknown_before_ms(),
         adapters: operator.cluster.memory.adapters(),
         last_tenants: operator.cluster.memory.last_tenants.all(),
         least_used: crate::operator::demand::least_used(operator),
