@@ -71,6 +71,35 @@ def test_key_that_was_appended_without_a_line_end_locks_nobody_out(today, cluste
     assert done.returncode == 1 and "a line of its own" in done.stderr
 
 
+def test_new_key_may_begin_with_a_key_that_stays(today, cluster):
+    [router], (a, key) = cluster.serving("one"), tenant(today, "a")
+    cluster.apply(tenant=[a])
+    first = (today.folder / "a").read_text().strip()
+    (today.folder / "a").write_text(f"{first}\n{first}-2027\n")
+    cluster.apply(tenant=[a])
+    assert statuses(router, key, bearer(f"{first}-2027")) == [200, 200]
+
+
+def test_backup_of_the_last_release_brings_no_key_back(today, released):
+    cluster, (a, kept), (b, revoked) = Cluster(released), tenant(today, "a"), tenant(today, "b")
+    cluster.apply(tenant=[a, b])
+    backup = save(cluster)
+    cluster.node.stop()
+    cluster.bed = today
+    cluster.settings["feature_level_delay_s"] = 0
+    cluster.start_node()
+    [router] = cluster.serving("one")
+    wait_until("the level has risen", lambda: json.loads(cluster.run("status", "--json").stdout)["feature_level"] >= 4, pause=0.5)
+    cluster.apply(tenant=[a])
+
+    del cluster.settings["feature_level_delay_s"]
+    cluster.restore(backup)
+    await_report(cluster, router)
+    cluster.apply(tenant=[a])
+    assert "--readmit b" in cluster.try_apply({"tenant": [a, b]}).stderr
+    assert statuses(router, kept, revoked) == [200, 401]
+
+
 def test_restore_brings_no_key_back(today, cluster):
     (running, stopped), (a, kept), (b, revoked) = cluster.serving("one", "two"), tenant(today, "a"), tenant(today, "b")
     cluster.apply(tenant=[a, b])

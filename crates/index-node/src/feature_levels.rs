@@ -76,14 +76,20 @@ impl Node {
 
     /// The level at which an operator's next change is stored. A new cluster doesn't wait, unless an operator has set a longer
     /// delay. In an upgrade, a router of the last release may be about to reconnect.
+    ///
+    /// Routers that know of revoked keys have had the level before, as after the restore of an older backup. The next version must
+    /// keep these keys revoked, so nothing waits then.
     pub(crate) async fn level_of_next_change(&self) -> FeatureLevel {
         let level = self.feature_level();
-        if level > FeatureLevel::FIRST || self.config.feature_level_delay_s > Config::default().feature_level_delay_s {
+        let is_new = level == FeatureLevel::FIRST
+            && self.config.feature_level_delay_s <= Config::default().feature_level_delay_s;
+        let has_fallen = level < FeatureLevel::KEYS && self.loads.knows_revoked_keys();
+        if !is_new && !has_fallen {
             return level;
         }
         let supported = self.supported_level().await.level;
         if supported >= FeatureLevel::OPERATIONS {
-            supported
+            supported.max(level)
         } else {
             level
         }

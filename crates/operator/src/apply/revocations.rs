@@ -53,7 +53,12 @@ pub(super) async fn next_version(
     }
 
     if stored.level < FeatureLevel::KEYS {
-        let remedy = "`cairn status` names the processes to upgrade";
+        let remedy = "`cairn status` says what holds that level back";
+        ensure!(
+            of_routers.revoked.is_empty(),
+            "nothing was changed, because routers know of revoked keys, and only feature level {} keeps them; {remedy}",
+            FeatureLevel::KEYS.0
+        );
         let tenants = next.tenants();
         ensure!(
             tenants.iter().all(|tenant| tenant.keys.is_none()),

@@ -293,9 +293,11 @@ fn keys_at(path: &Path, before: &[Hash]) -> Result<Vec<Secret>, String> {
     }
 
     // `>>` joins two keys if the file has no last line end.
-    let is_known = |text: &[u8]| before.contains(&Hash(hash(text)));
+    let lines = Vec::from_iter(file.secrets.iter().map(|key| Hash(hash(key.value()))));
+    let gone = Vec::from_iter(before.iter().filter(|key| !lines.contains(key)));
     let is_joined = |key: &[u8]| {
-        !before.is_empty() && !is_known(key) && (1..key.len().min(JOINED_BYTES_MAX)).any(|end| is_known(&key[..end]))
+        let mut starts = (1..key.len().min(JOINED_BYTES_MAX)).map(|end| Hash(hash(&key[..end])));
+        !gone.is_empty() && !before.contains(&Hash(hash(key))) && starts.any(|start| gone.contains(&&start))
     };
     if file.secrets.iter().any(|key| is_joined(key.value())) {
         return Err("a line begins with a present key and goes on; give each key a line of its own".into());
