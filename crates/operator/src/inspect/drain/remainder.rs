@@ -63,14 +63,17 @@ pub(super) fn supplies(
     let mut supplies = of_engines(status, target, by_role);
     if let Some(host) = host {
         // An agent may report another name than the one in the host's addresses.
-        let names = Vec::from_iter(target.engines.iter().map(|url| host_in(url)).chain([host.to_owned()]));
+        let of_agents = target.workers(status).map(|worker| worker.host.clone());
+        let of_urls = target.engines.iter().map(|url| host_in(url));
+        let names = Vec::from_iter(of_urls.chain(of_agents).chain([host.to_owned()]));
         supplies.extend(of_host(status, &names));
     }
     supplies
 }
 
 fn of_engines(status: &StatusReply, target: &Target, by_role: &NeedsByRole) -> Vec<Supply> {
-    let (lost, rest) = lost_and_rest(status, target);
+    let (lost, mut rest) = lost_and_rest(status, target);
+    rest.retain(|worker| !worker.asleep);
     // The servers of a DP group are one engine.
     let engine_of = |worker: &WorkerStatus| {
         let group = status
@@ -115,10 +118,10 @@ fn of_engines(status: &StatusReply, target: &Target, by_role: &NeedsByRole) -> V
 
 /// The index nodes and the routers, if the host with these `names` has one that works.
 fn of_host(status: &StatusReply, names: &[String]) -> impl Iterator<Item = Supply> {
-    let supply = |kind, working: Vec<&str>, needed| {
-        let is_elsewhere = |address: &&&str| !names.iter().any(|name| is_same_host(name, &host_in(address)));
-        let remaining = working.iter().filter(is_elsewhere).count();
-        (remaining < working.len()).then_some(Supply {
+    let is_there = |host: &str| names.iter().any(|name| is_same_host(name, host));
+    let supply = |kind, stops: Vec<bool>, needed| {
+        let remaining = stops.iter().filter(|stops| !**stops).count();
+        (remaining < stops.len()).then_some(Supply {
             kind,
             pool: None,
             remaining,
@@ -128,14 +131,18 @@ fn of_host(status: &StatusReply, names: &[String]) -> impl Iterator<Item = Suppl
     };
     let voters = majority::voters(status);
     let nodes = voters.iter().filter(|member| majority::works(member));
+    // A router's URL has an IP address, also if the other roles use names.
     let routers = status.routers.iter().filter(|router| router.silent_ms == 0);
+    let routers = routers.map(|router| {
+        is_there(&host_in(&router.url)) || router.state.as_ref().is_some_and(|state| is_there(&state.host))
+    });
     [
         supply(
             "index nodes",
-            nodes.map(|member| member.address.as_str()).collect(),
+            nodes.map(|member| is_there(&host_in(&member.address))).collect(),
             majority::needed(voters.len()),
         ),
-        supply("routers", routers.map(|router| router.url.as_str()).collect(), 1),
+        supply("routers", routers.collect(), 1),
     ]
     .into_iter()
     .flatten()
@@ -167,7 +174,7 @@ impl Supply {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::v1::{Member, PoolSummary};
+    use cairn_proto::v1::{Member, PoolSummary, RouterState, RouterStatus};
 
     use super::*;
 
@@ -224,6 +231,33 @@ mod tests {
             short(&status, "h1", 2.0),
             [("engines", 2, 3), ("prefill engines", 0, 1)]
         );
+    }
+
+    #[test]
+    fn sleeping_engine_replaces_none() {
+        let mut status = fleet("follower");
+        status.workers[3].asleep = true;
+        assert_eq!(
+            short(&status, "gpu-2", 2.0),
+            [("engines", 2, 3), ("decode engines", 1, 2)]
+        );
+    }
+
+    #[test]
+    fn router_is_found_by_each_name_of_its_host() {
+        let mut status = fleet("follower");
+        status.routers.push(RouterStatus {
+            url: "https://10.0.0.2:8080".into(),
+            state: Some(RouterState {
+                host: "gpu-2".into(),
+                ..RouterState::default()
+            }),
+            ..RouterStatus::default()
+        });
+        for host in ["gpu-2", "h2"] {
+            assert_eq!(short(&status, host, 1.0), [("routers", 0, 1)]);
+        }
+        assert_eq!(short(&status, "gpu-3", 1.0), []);
     }
 
     #[test]
