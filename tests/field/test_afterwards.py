@@ -96,6 +96,17 @@ def test_report_counts_invalid_requests_of_each_tenant(today):
     wait_until("the report has all four", lambda: sums() == [4, 3, 0])
 
 
+def test_request_that_is_rejected_unread_counts_under_its_tenant(today):
+    router = today.router([MockEngine()], tenant=tenants(today.folder), max_body_bytes=2_000)
+    assert router.complete(BODY | {"prompt": [7] * 2_000}, headers=key_of("b")).status == 413
+
+    def rows():
+        by_tenant = json.loads(today.run("report", "--json", "--router", router.url))["traffic"]["by_tenant"]
+        return [(row["tenant"], row["invalid"]) for row in by_tenant]
+
+    assert wait_until("the report has the request", rows) == [("b", 1)]
+
+
 def test_report_names_a_router_that_has_died(today):
     index, engine = today.index(), MockEngine()
     agent_on(today, index, "gpu-1", [engine])

@@ -127,6 +127,30 @@ def test_switch_in_both_directions_fails_no_request_and_no_stream(today):
     assert set(statuses) == {200}
 
 
+def test_switch_fails_no_request_that_is_being_read(today):
+    engine, other = MockEngine(), OtherRouter(lambda _: Reply(200, {"choices": [{"text": "x"}]}))
+    index, router = fleet(today, [engine], other)
+    slow_to_read = json.dumps({"model": "m", "prompt": [5], "padding": ["\n" * 20] * 40_000}).encode()
+    has_ended = threading.Event()
+
+    def send():
+        statuses = set()
+        while not has_ended.is_set():
+            statuses.add(router.complete(slow_to_read).status)
+            engine.seen.clear()
+            other.seen.clear()
+        return statuses
+
+    with ThreadPoolExecutor() as clients:
+        sent = [clients.submit(send) for _ in range(3)]
+        try:
+            for policy in [PASS, "kv"] * 4:
+                switch(today, index, [router], policy)
+        finally:
+            has_ended.set()
+    assert [each.result() for each in sent] == [{200}] * 3
+
+
 @pytest.mark.parametrize("fault", ["unreachable", "broken", "frozen", "loop"])
 def test_cairn_routes_what_the_other_router_cannot_take(today, fault):
     engine, other, port = MockEngine(), OtherRouter(lambda _: CUT), Port()

@@ -186,11 +186,14 @@ impl Tenants {
         ))
     }
 
-    /// The name of the key that a client has sent.
-    pub(crate) fn key_name(&self, headers: &http::HeaderMap) -> Option<String> {
+    /// The tenant whose key a client has sent, and that key. Admits nobody.
+    pub(crate) fn identify(&self, headers: &http::HeaderMap) -> Option<(Arc<TenantConfig>, KeyHash)> {
         let table = self.0.load();
+        if table.tenants.is_empty() {
+            return None;
+        }
         let (key, at, _) = table.find(headers)?;
-        Some(table.tenants[at].config.key_name(key))
+        Some((Arc::clone(&table.tenants[at].config), *key))
     }
 
     /// When each key was last used, and since when this router knows that.

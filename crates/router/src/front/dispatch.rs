@@ -30,7 +30,7 @@ use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, console, endpoints};
 use crate::pipeline::admit::ConnectionPortion;
 use crate::pipeline::admit::rejections::SHARE_EXCEEDED;
-use crate::pipeline::prepare::{Clearance, RequestHead};
+use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
@@ -269,6 +269,7 @@ async fn forward(
     let front = &*client.front;
     let preparer = &front.proxy.preparer;
     preparer.tenants.check_known()?;
+    exchange.journal.sender(&preparer.tenants, &head.headers);
     // Only the body can tell whether the other router decides about this client.
     let may_be_approved = !front.cluster.other_routers.is_empty() && preparer.other_router_checks_keys();
     if !may_be_approved {
@@ -310,7 +311,7 @@ async fn forward(
             }
         }
     }
-    if may_be_approved && head.clearance == Clearance::None {
+    if may_be_approved && !head.clearance.is_of_other_router() {
         preparer.check_engine_key(&head.headers)?;
     }
     let room = &front.waiting_room;

@@ -169,7 +169,9 @@ impl Picker {
         mut head: RequestHead,
         exchange: &mut Exchange,
     ) -> Result<Sent, Stop> {
-        self.front.proxy.preparer.tenants.check_known()?;
+        let tenants = &self.front.proxy.preparer.tenants;
+        tenants.check_known()?;
+        exchange.journal.sender(tenants, &head.headers);
         self.front.proxy.preparer.check_engine_key(&head.headers)?;
         stream.modes = sent.modes()?;
         self.classes.check_objective(&head.headers, head.received);

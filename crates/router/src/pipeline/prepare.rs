@@ -95,11 +95,25 @@ pub(crate) struct RequestHead {
 pub(crate) enum Clearance {
     #[default]
     None,
+    /// The pool needed no approval when the request arrived, so a later switch to pass-through fails no request. The number is a
+    /// hash of the pool's name.
+    Unneeded(u64),
     /// The other router has sent the request back.
     Looped,
     /// The caller reaches the engines through the other router, so Cairn adds the engines' key too. The number is that
     /// router's id.
     Approved(u64),
+}
+
+impl Clearance {
+    pub(crate) fn unneeded_for(pool: &Pool) -> Self {
+        Self::Unneeded(xxhash_rust::xxh3::xxh3_64(pool.name.as_bytes()))
+    }
+
+    /// Whether the other router has vouched for the caller. If not, Cairn checks the caller's key.
+    pub(crate) fn is_of_other_router(self) -> bool {
+        matches!(self, Self::Looped | Self::Approved(_))
+    }
 }
 
 /// Options of `/cairn/explain`, which evaluates a request without sending anything to an engine.
@@ -278,12 +292,13 @@ impl Preparer {
     /// Fails if a pool's other router hasn't approved the caller: the model has become known since the request arrived,
     /// or its alias has moved. Also fails if the caller's key is that of other engines.
     fn check_clearance(&self, head: &RequestHead, parsed: &Parsed, pool: &Pool) -> Result<(), ApiError> {
-        if head.clearance == Clearance::None {
+        if !head.clearance.is_of_other_router() {
             self.check_key_of_pool(&head.headers, pool)?;
         }
 
         let is_cleared = match head.clearance {
             Clearance::None => head.gateway.is_some(),
+            Clearance::Unneeded(_) => head.clearance == Clearance::unneeded_for(pool),
             Clearance::Looped => true,
             Clearance::Approved(by) => self
                 .cluster

@@ -192,9 +192,6 @@ impl WaitingRoom {
                 let tenant = parsed.tenant.as_ref().map_or("", |tenant| &tenant.name);
                 let account = self.metrics.savings.account(pool, tenant);
                 exchange.journal.target(parsed.name(), &account, None);
-                exchange.journal.sender(parsed.tenant.as_ref(), || {
-                    self.preparer.tenants.key_name(&request.head.headers)
-                });
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
                 let longest = self.longest_wait(&request.head, parsed.streamed);

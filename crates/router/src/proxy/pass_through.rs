@@ -175,7 +175,7 @@ impl Proxy {
     /// `None` if the other router doesn't approve the caller.
     async fn clear(&self, passing: &Passing<'_>, exchange: &mut Exchange) -> Option<Clearance> {
         let Some(check) = &passing.check else {
-            return Some(Clearance::None);
+            return Some(passing.clearance_without_check());
         };
         let began = Instant::now();
         let passes = check.passes(&self.sender()).await;
@@ -282,7 +282,7 @@ impl Proxy {
             None if passing.known.is_none() && passing.route != Route::Own => (passing.route.reaches_an_engine()
                 && !self.preparer.other_router_checks_keys())
             .then_some(Clearance::None),
-            None => Some(Clearance::None),
+            None => Some(passing.clearance_without_check()),
         };
         let may_have_acted = passing.route == Route::Unlisted && label != "unreachable";
         let clearance = if can_repeat && !may_have_acted { clearance } else { None };
@@ -317,6 +317,12 @@ impl Proxy {
 }
 
 impl Passing<'_> {
+    /// The clearance of a request that has no `check`.
+    fn clearance_without_check(&self) -> Clearance {
+        let of_pool = |known: Known<'_>| Clearance::unneeded_for(known.pool);
+        self.known.map_or(Clearance::None, of_pool)
+    }
+
     /// Records what the head of a response shows. `is_valid`: Cairn would have routed the request.
     fn observe(&self, caller: Caller, response: &Response<EngineBody>, is_valid: bool) -> Option<Rejection> {
         let status = response.status();

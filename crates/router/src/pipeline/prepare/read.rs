@@ -61,7 +61,6 @@ impl Preparer {
         let (mut parsed, mut fields) = self.parse(head, body)?;
         if let Some(journal) = &mut journal {
             journal.endpoint(parsed.endpoint);
-            journal.sender(parsed.tenant.as_ref(), || self.tenants.key_name(&head.headers));
         }
         parsed.match_pattern(fleet, head);
         parsed.check_permission(fleet, body)?;

@@ -14,9 +14,9 @@ use super::finished::{CLIENT_GONE, FinishedRequest, Progress, Retry};
 use super::recordings::Followed;
 use super::targets::RequestClass;
 use super::timeliness::Timeliness;
+use crate::access::tenants::Tenants;
 use crate::api::Endpoint;
 use crate::body::ScannedBody;
-use crate::config::TenantConfig;
 use crate::metrics::savings::Account;
 use crate::metrics::traffic::Group;
 use crate::output::response_id::ResponseId;
@@ -95,12 +95,15 @@ impl Journal {
         self.note(|progress| progress.endpoint = Some(endpoint));
     }
 
-    /// The tenant is known. `name` gives the name of its key, and is called only if that is written.
-    pub(crate) fn sender(&mut self, tenant: Option<&Arc<TenantConfig>>, name: impl FnOnce() -> Option<String>) {
-        self.note(|progress| progress.sender = tenant.cloned());
+    /// Finds the tenant by the request's `headers`. Call first, so that each rejection counts under its tenant.
+    pub(crate) fn sender(&mut self, tenants: &Tenants, headers: &http::HeaderMap) {
+        let Some((tenant, key)) = tenants.identify(headers) else {
+            return;
+        };
         if let Some(description) = self.entries.as_mut().and_then(|entries| entries.description.as_mut()) {
-            description.key = name();
+            description.key = Some(tenant.key_name(&key));
         }
+        self.note(|progress| progress.sender = Some(tenant));
     }
 
     /// The request's model is known. Only names that engines serve are written, since others are content.
