@@ -74,6 +74,17 @@ EXPECTED: tuple[Change, ...] = (
         changelog="A plan names a `--max-num-batched-tokens` that saves an engine",
     ),
     Change(
+        # The tests make up pages that lack fields which every router sends.
+        tests=(
+            "tests/field/test_on_call.py::test_causes_of_all_routers_are_added",
+            "tests/field/test_on_call.py::test_load_balancer_makes_no_router_count_twice[False-1-missing1]",
+            "tests/field/test_on_call.py::test_load_balancer_makes_no_router_count_twice[True-2-missing0]",
+            "tests/field/test_on_call.py::test_token_goes_only_to_routers_and_the_rest_is_named",
+        ),
+        gain="A report never shows a zero for a figure that it couldn't read.",
+        changelog="Commands name a router whose page lacks a field",
+    ),
+    Change(
         # The test makes up a response of the router for the console, without the new field `remedy`.
         tests=("tests/console/test_console.py::test_queue",),
         gain="The console names the role that lacks engines, so an operator adds the right ones.",

@@ -608,7 +608,7 @@ checks! {
         NoEqualPair = "no_equal_pair" [Warning] {
             meaning: "No prefill engine has the [revision](engines.md#revisions) of a decode engine, so no request is disaggregated.",
             remedy: "Start both roles with the same revision. If their KV is compatible anyway, give them the same `revision` and \
-                `revision_only = true` in the agents' configuration.",
+                `revision_only = true` in the agents' configuration. If they differ in tensor parallelism, only one role may then have a store.",
         }
         RevisionUnknown = "revision_unknown" [Note] {
             meaning: "Engines exchange KV blocks, but Cairn can't tell whether they have the same revision and the same weights.",

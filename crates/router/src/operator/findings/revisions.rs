@@ -85,7 +85,8 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
             "no request is split, because the revisions differ: prefill has `{prefill}`, and decode `{decode}`"
         );
         let change = "start prefill and decode engines of one revision; if these can exchange KV, give them the same `revision` \
-                      and `revision_only = true` in the agents' configuration";
+                      and `revision_only = true` in the agents' configuration. If they differ in tensor parallelism, only \
+                      one role may then have a store";
         findings.add(WARNING, Check::NoEqualPair, problem, change);
     }
     let revisions = || pool.workers.iter().map(Worker::revision_parts);
