@@ -6,9 +6,6 @@
 //! - It ignores unknown fields.
 //! - A field that the last release lacks has `#[serde(default)]`. All other fields are required, unless they can be null.
 //! - A word from a set that may grow is a `String`, or an enum with a variant for other words.
-//!
-//! The routing stages write [`decisions`] and [`explanation`] with `json!`. `tests/field/test_router_pages.py` checks that these
-//! types have the same fields.
 
 pub mod configuration;
 pub mod decisions;
@@ -42,4 +39,9 @@ pub struct FromRouter<T> {
 pub(crate) fn to_json(page: &impl Serialize) -> String {
     // Strings and numbers can always be written as JSON.
     serde_json::to_string(page).unwrap_or_default()
+}
+
+/// The name that a variant without fields has in JSON.
+pub(crate) fn word(variant: impl Serialize) -> String {
+    to_json(&variant).trim_matches('"').to_owned()
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::api::Endpoint;
 use crate::error::ApiError;
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
 use crate::operator::{console, drain, findings, record, retire, status_page, trial};
+use crate::pages::explanation::DryRun;
 use crate::pages::keys::Keys;
 use crate::pages::revisions::Revisions;
 use crate::pages::routers::Identity;
@@ -216,22 +217,22 @@ async fn decisions(operator: &Arc<Operator>, query: &str) -> Result<String, ApiE
         } else {
             json_list(decisions.find(&fleet, &filter, limit), DECISIONS_BYTES_MAX)
         };
-        let unsent = Value::from(decisions.find_unsent(&filter, limit));
-        let undecided = Value::from(decisions.find_undecided(&filter, limit));
-        let router = json!(operator.name);
+        let unsent = to_json(&decisions.find_unsent(&filter, limit));
+        let undecided = to_json(&decisions.find_undecided(&filter, limit));
+        let router = to_json(&operator.name);
         format!(r#"{{"router":{router},"decisions":{found},"unsent":{unsent},"undecided":{undecided}}}"#)
     };
     operator.page(page).await
 }
 
 /// A list of the first `values`, which ends once it has `bytes_max`. Only one value at a time takes memory.
-fn json_list(values: impl Iterator<Item = Value>, bytes_max: usize) -> String {
+fn json_list(values: impl Iterator<Item = impl Serialize>, bytes_max: usize) -> String {
     let mut list = String::from("[");
     for value in values {
         if list.len() > 1 {
             list.push(',');
         }
-        list += &value.to_string();
+        list += &to_json(&value);
         if list.len() >= bytes_max {
             break;
         }
@@ -264,31 +265,31 @@ async fn explain_request(
     };
     let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
     let prepared = preparing.await.map_err(|failed| failed.1)?;
-    let page = move |operator: &Operator| explanation(operator, &prepared).map(|value| value.to_string());
+    let page = move |operator: &Operator| explanation(operator, &prepared).map(|page| to_json(&page));
     operator.page(page).await?
 }
 
-fn explanation(operator: &Operator, prepared: &Prepared) -> Result<Value, ApiError> {
+fn explanation(operator: &Operator, prepared: &Prepared) -> Result<DryRun, ApiError> {
     let ((record, fits), fetch) = operator.chooser.explain(prepared)?;
     let request = &prepared.routing;
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
-    let mut value = explain(
+    let mut explanation = explain(
         &fleet,
         &Misses::new(view, &fleet, request, &record),
         &record,
         request.degraded,
     );
-    for (at, candidate) in record.candidates.iter().enumerate() {
-        value["candidates"][at]["fits"] = json!(fits.get(&candidate.worker));
+    for (described, candidate) in explanation.candidates.iter_mut().zip(&record.candidates) {
+        described.fits = Some(fits.get(&candidate.worker).map(|fit| (*fit).into()));
     }
-    value["peer"] = json!(fetch.map(|fetch| fetch.to_json()));
-    value["class"] = json!(prepared.parsed.claim.class);
-    value["applied_index"] = json!(view.applied());
-    value["view_age_ms"] = json!(view.age_ms());
-    if let Some(ids) = &request.token_ids {
-        value["token_ids"] = json!(ids);
-    }
-    Ok(value)
+    Ok(DryRun {
+        explanation,
+        peer: fetch.map(|fetch| fetch.page()),
+        class: prepared.parsed.claim.class,
+        applied_index: view.applied(),
+        view_age_ms: view.age_ms(),
+        token_ids: request.token_ids.clone(),
+    })
 }
 
 fn explain_options(query: &str) -> Result<ExplainOptions, ApiError> {
@@ -325,8 +326,8 @@ mod tests {
 
     #[test]
     fn list_ends_at_its_size_but_has_the_first_value() {
-        assert_eq!(json_list((1..).map(Value::from), 5), "[1,2,3]");
-        assert_eq!(json_list((1..).map(Value::from), 0), "[1]");
-        assert_eq!(json_list(std::iter::empty(), 5), "[]");
+        assert_eq!(json_list(1.., 5), "[1,2,3]");
+        assert_eq!(json_list(1.., 0), "[1]");
+        assert_eq!(json_list(std::iter::empty::<u32>(), 5), "[]");
     }
 }

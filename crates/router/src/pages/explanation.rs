@@ -103,6 +103,17 @@ pub struct Fit {
     pub why: Option<String>,
 }
 
+impl From<cairn_routing::Fit> for Fit {
+    fn from(fit: cairn_routing::Fit) -> Self {
+        let (when, why) = match fit {
+            cairn_routing::Fit::Now => ("now", None),
+            cairn_routing::Fit::Later(obstacle) => ("later", Some(super::word(obstacle))),
+            cairn_routing::Fit::Never(reason) => ("never", Some(super::word(reason))),
+        };
+        Self { when: when.into(), why }
+    }
+}
+
 /// The predicted or real times of a response, from the decision on.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Times {

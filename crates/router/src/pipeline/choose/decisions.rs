@@ -6,10 +6,10 @@ use std::sync::Arc;
 use cairn_telemetry::TraceContext;
 use http::HeaderValue;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::output::response_id::ResponseId;
+use crate::pages::decisions as page;
 use crate::pipeline::choose::notable_requests::NotableRequests;
 use crate::pipeline::choose::past_decision::PastDecision;
 use crate::pipeline::choose::past_request::PastRequest;
@@ -114,34 +114,36 @@ impl RecentDecisions {
         fleet: &Fleet,
         filter: &DecisionFilter,
         limit: usize,
-    ) -> impl Iterator<Item = Value> {
+    ) -> impl Iterator<Item = page::Summary> {
         let found = self.newest(filter, false, limit).into_iter();
-        found.map(move |(decision, request)| request.identified(decision.summary(fleet)))
+        found.map(move |(decision, request)| decision.summary(fleet, request.ids()))
     }
 
     /// Up to `limit` requests with targets that match and never got a worker, newest first.
-    pub(crate) fn find_unsent(&self, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
+    pub(crate) fn find_unsent(&self, filter: &DecisionFilter, limit: usize) -> Vec<page::Unsent> {
         self.unsent
             .find(|one| filter.matches_ids(&one.request_id, one.trace, None), limit)
     }
 
     /// Up to `limit` notable requests that have the filter's id and no decision, newest first.
-    pub(crate) fn find_undecided(&self, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
+    pub(crate) fn find_undecided(&self, filter: &DecisionFilter, limit: usize) -> Vec<page::PastRequest> {
         let found = self.notable_with(filter).into_iter();
         let undecided = found.filter(|request| request.decisions().is_empty()).take(limit);
-        undecided
-            .map(|request| request.identified(json!({"request": request.to_json()})))
-            .collect()
+        undecided.map(|request| request.page()).collect()
     }
 
     /// Explains up to `limit` decisions that match, newest first. Without an id, only complete decisions match, which
     /// can be replayed.
-    pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> impl Iterator<Item = Value> {
+    pub(crate) fn find(
+        &self,
+        fleet: &Fleet,
+        filter: &DecisionFilter,
+        limit: usize,
+    ) -> impl Iterator<Item = page::Decided> {
         let found = self.newest(filter, !filter.has_id(), limit).into_iter();
-        found.map(move |(decision, request)| {
-            let mut value = request.identified(decision.explained(fleet));
-            value["request"] = request.to_json();
-            value
+        found.map(move |(decision, request)| page::Decided {
+            decision: decision.explained(fleet),
+            past: request.page(),
         })
     }
 

@@ -1,15 +1,16 @@
-//! Explains a routing decision as JSON: all candidates with costs, and why a candidate had no cache hit.
+//! Explains a routing decision: all candidates with costs, and why a candidate had no cache hit.
 
 use std::sync::{Arc, OnceLock};
 
 use cairn_index::WorkerId;
 use cairn_misses::{Cause, Causes};
-use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, NoHitReason, Times, no_hit_reasons};
-use serde_json::{Value, json};
+use cairn_routing::{Candidate, CandidateTerms, DecisionRecord, NoHitFacts, NoHitReason, Times, no_hit_reasons};
 
 use crate::fleet::Fleet;
 use crate::fleet::view::View;
 use crate::metrics::savings::computed::row;
+use crate::pages::explanation as page;
+use crate::pages::word;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::tokenize::Degraded;
 
@@ -95,49 +96,81 @@ fn advice(why: NoHitReason, causes: Option<&Causes>, has_hit: bool) -> String {
 }
 
 /// A decision with worker names, and the reasons of candidates without a cache hit.
-pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord, degraded: Option<Degraded>) -> Value {
-    let name = |id: u32| worker_name(fleet, WorkerId(id));
-    let mut candidates: Vec<Value> = record
-        .candidates
-        .iter()
-        .map(|candidate| {
-            let mut value = json!(CandidateTerms::from(candidate));
-            value["id"] = json!(candidate.worker.0);
-            value["worker"] = json!(name(candidate.worker.0));
-            value
-        })
-        .collect();
+pub(crate) fn explain(
+    fleet: &Fleet,
+    misses: &Misses,
+    record: &DecisionRecord,
+    degraded: Option<Degraded>,
+) -> page::Explanation {
+    let name = |id| worker_name(fleet, id);
+    let mut candidates = Vec::from_iter(record.candidates.iter().map(|one| describe(one, name(one.worker))));
     let causes = misses.computed.get();
     let has_hit = misses.candidates.len() < record.candidates.len();
+    let no_hit = |why| match (why, degraded) {
+        (NoHitReason::NoTokenizer, Some(cause)) if cause != Degraded::NoTokenizer => page::NoHit {
+            why: "no_token_ids".into(),
+            advice: cause.advice().into(),
+        },
+        _ => page::NoHit {
+            why: word(why),
+            advice: advice(why, causes, has_hit),
+        },
+    };
     for (at, facts) in &misses.candidates {
-        let reasons = no_hit_reasons(facts).into_iter();
-        candidates[*at]["why_zero"] = reasons
-            .map(|why| match (why, degraded) {
-                (NoHitReason::NoTokenizer, Some(cause)) if cause != Degraded::NoTokenizer => {
-                    json!({"why": "no_token_ids", "advice": cause.advice()})
-                }
-                _ => json!({"why": why, "advice": advice(why, causes, has_hit)}),
-            })
-            .collect();
+        candidates[*at].why_zero = Some(no_hit_reasons(facts).into_iter().map(no_hit).collect());
     }
-    let mut explained = json!({
-        "pool": record.pool,
-        "tokens": record.prompt_tokens,
-        "key_source": record.key_source,
-        "degraded": degraded.map(Degraded::as_str),
-        "policy": record.policy.name(),
-        "chosen": name(record.chosen.0),
-        "decode": record.decode.map(|id| name(id.0)),
-        "runner_up": record.runner_up.map(|id| name(id.0)),
-        "reason": record.reason.as_str(),
-        "predicted": record.predicted().as_ref().map(times_to_json),
-        "candidates": null,
-        "computed": causes.map(|causes| Vec::from_iter(causes.iter().map(|(cause, tokens)| row(cause, tokens.into())))),
-        "why_zero_applied_index": misses.applied,
-    });
-    // `json!` would copy the list.
-    explained["candidates"] = candidates.into();
-    explained
+
+    page::Explanation {
+        pool: record.pool.to_string(),
+        tokens: record.prompt_tokens,
+        key_source: word(record.key_source),
+        degraded: degraded.map(|cause| cause.as_str().into()),
+        policy: record.policy.name().into(),
+        chosen: name(record.chosen),
+        decode: record.decode.map(name),
+        runner_up: record.runner_up.map(name),
+        reason: record.reason.as_str().into(),
+        predicted: record.predicted().as_ref().map(times_page),
+        candidates,
+        computed: causes.map(|causes| causes.iter().map(|(cause, tokens)| row(cause, tokens.into())).collect()),
+        why_zero_applied_index: misses.applied,
+    }
+}
+
+fn describe(candidate: &Candidate, worker: String) -> page::Candidate {
+    let terms = CandidateTerms::from(candidate);
+    page::Candidate {
+        id: terms.worker,
+        terms: CandidateTerms {
+            worker,
+            ineligible_reason: terms.ineligible_reason.map(word),
+            eligible: terms.eligible,
+            gpu_tokens: terms.gpu_tokens,
+            cpu_tokens: terms.cpu_tokens,
+            shared_tokens: terms.shared_tokens,
+            inferred_tokens: terms.inferred_tokens,
+            peer_tokens: terms.peer_tokens,
+            speculative_tokens: terms.speculative_tokens,
+            new_tokens: terms.new_tokens,
+            in_flight: terms.in_flight,
+            queue_ms: terms.queue_ms,
+            fetch_ms: terms.fetch_ms,
+            prefill_ms: terms.prefill_ms,
+            transfer_ms: terms.transfer_ms,
+            load_penalty_ms: terms.load_penalty_ms,
+            replication_credit_ms: terms.replication_credit_ms,
+            slowdown_ms: terms.slowdown_ms,
+            batch_ms: terms.batch_ms,
+            memory_ms: terms.memory_ms,
+            risk_ms: terms.risk_ms,
+            others_at_risk: terms.others_at_risk,
+            own_risk: terms.own_risk,
+            cost_ms: terms.cost_ms,
+            tpot_ms: terms.tpot_ms,
+        },
+        why_zero: None,
+        fits: None,
+    }
 }
 
 impl Misses {
@@ -151,13 +184,13 @@ impl Misses {
     }
 }
 
-pub(crate) fn times_to_json(times: &Times) -> Value {
-    json!({
-        "ttft_ms": times.first_token.map(|time| time.ms()),
-        "tpot_ms": times.output_token.map(|time| time.ms()),
-        "e2e_ms": times.whole.ms(),
-        "output_tokens": times.output_tokens,
-    })
+pub(crate) fn times_page(times: &Times) -> page::Times {
+    page::Times {
+        ttft_ms: times.first_token.map(|time| time.ms()),
+        tpot_ms: times.output_token.map(|time| time.ms()),
+        e2e_ms: times.whole.ms(),
+        output_tokens: times.output_tokens,
+    }
 }
 
 /// Display name of a worker, which may have been removed since the decision.

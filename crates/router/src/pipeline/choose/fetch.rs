@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cairn_index::WorkerId;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::body::EditPlan;
 use crate::fleet::peer_links::PeerLinks;
+use crate::pages::explanation::PeerFetch;
 
 /// A fetch as operators see it.
 #[derive(Clone)]
@@ -21,8 +22,12 @@ pub(crate) struct FetchSummary {
 }
 
 impl FetchSummary {
-    pub(crate) fn to_json(&self) -> Value {
-        json!({"worker": &*self.peer, "tokens": self.tokens, "opens_session": self.is_first})
+    pub(crate) fn page(&self) -> PeerFetch {
+        PeerFetch {
+            worker: self.peer.to_string(),
+            tokens: self.tokens,
+            opens_session: self.is_first,
+        }
     }
 }
 

@@ -4,10 +4,11 @@ use std::sync::{Arc, OnceLock};
 
 use cairn_index::WorkerId;
 use cairn_routing::{Candidate, CandidateTerms, DecisionRecord, Times};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::fleet::Fleet;
-use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
+use crate::pages::decisions as page;
+use crate::pipeline::choose::explain::{Misses, explain, times_page, worker_name};
 use crate::pipeline::choose::fetch::FetchSummary;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::tokenize::Degraded;
@@ -102,45 +103,49 @@ impl PastDecision {
     }
 
     /// The decision without its candidates.
-    pub(super) fn summary(&self, fleet: &Fleet) -> Value {
+    pub(super) fn summary(&self, fleet: &Fleet, ids: page::Ids) -> page::Summary {
         let record = &self.record;
         let chosen = record.candidates.iter().find(|c| c.worker == record.chosen);
         let terms = chosen.map(CandidateTerms::from);
-        self.with_circumstances(json!({
-            "pool": record.pool,
-            "tokens": record.prompt_tokens,
-            "new_tokens": terms.as_ref().map(|terms| terms.new_tokens),
-            "cost_ms": terms.as_ref().map(|terms| terms.cost_ms),
-            "chosen": worker_name(fleet, record.chosen),
-            "decode": record.decode.map(|id| worker_name(fleet, id)),
-            "reason": record.reason.as_str(),
-            "candidates": self.workers,
-        }))
+        page::Summary {
+            pool: record.pool.to_string(),
+            tokens: record.prompt_tokens,
+            new_tokens: terms.as_ref().map(|terms| terms.new_tokens),
+            cost_ms: terms.as_ref().map(|terms| terms.cost_ms),
+            chosen: worker_name(fleet, record.chosen),
+            decode: record.decode.map(|id| worker_name(fleet, id)),
+            reason: record.reason.as_str().into(),
+            candidates: self.workers,
+            circumstances: self.circumstances(),
+            ids,
+        }
     }
 
     /// The decision with its candidates.
-    pub(super) fn explained(&self, fleet: &Fleet) -> Value {
-        let mut value = self.with_circumstances(explain(fleet, &self.misses, &self.record, self.degraded));
-        value["applied_index"] = json!(self.applied);
-        if let Some(shadow) = self.shadow {
-            value["shadow"] = json!(worker_name(fleet, shadow));
+    pub(super) fn explained(&self, fleet: &Fleet) -> page::Decision {
+        page::Decision {
+            explanation: explain(fleet, &self.misses, &self.record, self.degraded),
+            circumstances: self.circumstances(),
+            applied_index: self.applied,
+            shadow: self.shadow.map(|id| worker_name(fleet, id)),
+            real: self.times.get().map(times_page),
+            workers: self.workers,
+            record: self.is_complete().then(|| json!(self.record)),
         }
-        value["real"] = json!(self.times.get().map(times_to_json));
-        value["workers"] = json!(self.workers);
-        value["record"] = json!(self.is_complete().then_some(&self.record));
-        value
     }
 
-    fn with_circumstances(&self, mut value: Value) -> Value {
-        value["at_ms"] = json!(self.at_ms);
-        value["endpoint"] = json!(self.endpoint);
-        value["peer"] = json!(self.fetch.as_ref().map(FetchSummary::to_json));
-        value["took_us"] = json!(self.took_us);
-        value["wait_ms"] = json!(self.waited.map(|(time, _)| time.as_millis()));
-        value["wait_reason"] = json!(self.waited.map(|(_, reason)| reason));
-        value["class"] = json!(self.class.as_ref().map(|class| class.number));
-        value["class_name"] = json!(self.class.as_ref().and_then(|class| class.name.as_deref()));
-        value["targets"] = json!(self.targets.as_deref().map(TargetedRequest::to_json));
-        value
+    fn circumstances(&self) -> page::Circumstances {
+        let class = self.class.as_ref();
+        page::Circumstances {
+            at_ms: self.at_ms,
+            endpoint: self.endpoint.into(),
+            peer: self.fetch.as_ref().map(FetchSummary::page),
+            took_us: self.took_us,
+            wait_ms: self.waited.map(|(time, _)| time.as_millis() as u64),
+            wait_reason: self.waited.map(|(_, reason)| reason.into()),
+            class: class.map(|class| class.number),
+            class_name: class.and_then(|class| class.name.as_deref()).map(Into::into),
+            targets: self.targets.as_deref().map(TargetedRequest::page),
+        }
     }
 }

@@ -7,10 +7,10 @@ use cairn_index::WorkerSpec;
 use cairn_telemetry::TraceContext;
 use http::HeaderValue;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
 use crate::metrics::savings::AccountLabels;
 use crate::output::response_id::ResponseId;
+use crate::pages::decisions as page;
 use crate::pipeline::choose::past_decision::PastDecision;
 use crate::pipeline::track::session::SessionHash;
 
@@ -109,36 +109,45 @@ impl PastRequest {
         size_of::<Self>() + self.request_id.len() + of_attempts.sum::<usize>()
     }
 
-    /// Adds the request's ids and tenant to a decision's JSON.
-    pub(super) fn identified(&self, mut value: Value) -> Value {
-        value["request_id"] = json!(self.request_id.to_str().unwrap_or_default());
-        value["trace_id"] = json!(self.trace.trace_id_hex());
-        value["session_hash"] = json!(self.session.map(|hash| hash.to_string()));
+    pub(super) fn ids(&self) -> page::Ids {
         let tenant = self.account.get().map(|account| account.tenant.as_str());
-        value["tenant"] = json!(tenant.filter(|name| !name.is_empty()));
-        value
+        page::Ids {
+            request_id: self.request_id.to_str().unwrap_or_default().into(),
+            trace_id: self.trace.trace_id_hex(),
+            session_hash: self.session.map(|hash| hash.to_string()),
+            tenant: tenant.filter(|name| !name.is_empty()).map(Into::into),
+        }
     }
 
-    /// The field `request` of a decision.
-    pub(super) fn to_json(&self) -> Value {
+    pub(super) fn page(&self) -> page::PastRequest {
         let ms = |time: Duration| time.as_micros() as f64 / 1e3;
         let name = |spec: &Arc<WorkerSpec>| format!("{}#{}", spec.engine_url.trim_end_matches('/'), spec.rank);
         let describe = |attempt: &Attempt| {
             let [worker, decode] = attempt.workers.each_ref().map(|spec| spec.as_ref().map(name));
-            json!({"after_ms": ms(attempt.after), "worker": worker, "decode": decode, "failure": attempt.failure})
+            page::Attempt {
+                after_ms: ms(attempt.after),
+                worker,
+                decode,
+                failure: attempt.failure.map(Into::into),
+            }
         };
-        let attempts: Value = self.attempts.lock().iter().map(describe).collect();
+        let attempts = self.attempts.lock().iter().map(describe).collect();
+
         let end = self.end.get();
         let waited = end.and_then(|end| end.waited);
-        json!({
-            "arrived_ms": crate::runtime::now_ms().saturating_sub(self.received.elapsed().as_millis() as u64),
-            "status": end.map(|end| end.status),
-            "code": end.and_then(|end| end.code),
-            "wait_ms": waited.map(|(time, _)| ms(time)),
-            "wait_reason": waited.map(|(_, reason)| reason),
-            "ttft_ms": end.and_then(|end| end.ttft).map(ms),
-            "e2e_ms": end.map(|end| ms(end.duration)),
-            "attempts": attempts,
-        })
+        let request = page::Course {
+            arrived_ms: crate::runtime::now_ms().saturating_sub(self.received.elapsed().as_millis() as u64),
+            status: end.map(|end| end.status),
+            code: end.and_then(|end| end.code).map(Into::into),
+            wait_ms: waited.map(|(time, _)| ms(time)),
+            wait_reason: waited.map(|(_, reason)| reason.into()),
+            ttft_ms: end.and_then(|end| end.ttft).map(ms),
+            e2e_ms: end.map(|end| ms(end.duration)),
+            attempts,
+        };
+        page::PastRequest {
+            ids: self.ids(),
+            request,
+        }
     }
 }

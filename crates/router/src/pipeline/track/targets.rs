@@ -8,10 +8,10 @@ use std::time::Duration;
 use cairn_telemetry::TraceContext;
 use http::HeaderValue;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
 use crate::config::{QueueConfig, TenantConfig};
 use crate::metrics::targets::Outcome;
+use crate::pages::decisions as page;
 
 /// Maximum number of unsent requests kept: as many as decisions.
 const UNSENT_MAX: usize = 1_024;
@@ -65,17 +65,17 @@ impl TargetedRequest {
     }
 
     /// The field `targets` of a decision.
-    pub(crate) fn to_json(&self) -> Value {
+    pub(crate) fn page(&self) -> page::Targets {
         let [ttft_ms, tpot_ms] = self.targets_ms();
         let outcome = self.outcome.get();
-        json!({
-            "ttft_ms": ttft_ms,
-            "tpot_ms": tpot_ms,
-            "class": self.class.number,
-            "class_name": self.class.name.as_deref(),
-            "ended": outcome.is_some(),
-            "outcome": outcome.copied().flatten().map(Outcome::as_str),
-        })
+        page::Targets {
+            ttft_ms,
+            tpot_ms,
+            class: self.class.number,
+            class_name: self.class.name.as_deref().map(Into::into),
+            ended: outcome.is_some(),
+            outcome: outcome.copied().flatten().map(|outcome| outcome.as_str().into()),
+        }
     }
 }
 
@@ -108,24 +108,24 @@ impl UnsentRequests {
     }
 
     /// Up to `limit` requests that match, newest first.
-    pub(crate) fn find(&self, matches: impl Fn(&TargetedRequest) -> bool, limit: usize) -> Vec<Value> {
+    pub(crate) fn find(&self, matches: impl Fn(&TargetedRequest) -> bool, limit: usize) -> Vec<page::Unsent> {
         let latest = self.0.lock();
         let found = latest.iter().rev().filter(|unsent| matches(&unsent.request));
-        found.take(limit).map(Unsent::to_json).collect()
+        found.take(limit).map(Unsent::page).collect()
     }
 }
 
 impl Unsent {
-    fn to_json(&self) -> Value {
-        json!({
-            "request_id": self.request.request_id.to_str().unwrap_or_default(),
-            "trace_id": self.request.trace.trace_id_hex(),
-            "at_ms": self.at_ms,
-            "pool": self.request.pool,
-            "tenant": self.request.tenant.as_ref().map(|tenant| &tenant.name),
-            "status": self.status,
-            "code": self.code,
-            "targets": self.request.to_json(),
-        })
+    fn page(&self) -> page::Unsent {
+        page::Unsent {
+            request_id: self.request.request_id.to_str().unwrap_or_default().into(),
+            trace_id: self.request.trace.trace_id_hex(),
+            at_ms: self.at_ms,
+            pool: self.request.pool.clone(),
+            tenant: self.request.tenant.as_ref().map(|tenant| tenant.name.clone()),
+            status: self.status,
+            code: self.code.map(Into::into),
+            targets: self.request.page(),
+        }
     }
 }
