@@ -61,14 +61,15 @@ pub(super) fn settle(pool: &mut Pool, kept: &Kept) {
     let mut versions: BTreeMap<String, BTreeMap<String, Holders>> = BTreeMap::new();
     for worker in &pool.workers {
         let Some(served) = worker.engine.served() else { continue };
-        if worker.draining || worker.engine.is_down() {
-            continue;
-        }
+        // Such a worker has no say in the version, but its last requests keep their salt.
+        let is_leaving = worker.draining || worker.engine.is_down();
         let listed = served.adapters.iter();
         for (name, loaded) in listed.filter(|(name, _)| worker.adapter(name).is_some()) {
             if let Some(path) = &loaded.path {
                 let paths = versions.entry(name.clone()).or_default();
-                paths.entry(path.clone()).or_default().add(worker, loaded);
+                if !is_leaving {
+                    paths.entry(path.clone()).or_default().add(worker, loaded);
+                }
             }
         }
     }
