@@ -31,8 +31,8 @@ Outcomes = dict[str, str]
 
 def main(chosen: list[str]) -> int:
     # Only here, because the plugin must leave these names to the modules of the old tree.
-    sys.path.append(str(ROOT / "tests"))
-    from fixtures.releases import RELEASES
+    sys.path += [str(ROOT / "tests"), str(ROOT / "tests/fixtures")]
+    from releases import RELEASES
     from testkit import cairn_binary
 
     try:
