@@ -341,6 +341,20 @@ def test_rollout_of_an_adapter_serves_its_later_version(today, by_restart):
     assert {use(router, engines, model="x").used.adapter for _ in range(6)} == {"new"}
 
 
+def test_adapter_keeps_its_salt_while_its_last_engine_drains(today):
+    engines, index = [CachingEngine(), CachingEngine()], today.index()
+    engines[0].adapters["x"] = "/x", "old"
+    today.agent(index, [{"url": engine.url, **OFF} for engine in engines])
+    router = today.router_of(index, engines)
+    first = use(router, engines, model="x", prompt="a question " * 500)
+
+    today.start("drain", ["drain", engines[0].url, "--wait", "--timeout", "60m", "--index", index, "--router", router.url])
+    wait_until("the router knows of the drain", lambda: not router.reaches(engines[:1]))
+    turn = BODY | {"model": "x", "prompt": "a question " * 520}
+    wait_until("the conversation goes on", lambda: router.complete(turn).status == 200, 20)
+    assert engines[0].uses[-1].salt == first.salt is not None
+
+
 @pytest.mark.parametrize("restarts_router", [False, True])
 def test_replaced_adapter_returns_only_by_a_load(today, restarts_router):
     old, new = {"x": ("/v1", "old")}, {"x": ("/v2", "new")}

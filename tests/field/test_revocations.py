@@ -94,7 +94,6 @@ def test_backup_of_the_last_release_brings_no_key_back(today, released):
 
     del cluster.settings["feature_level_delay_s"]
     cluster.restore(backup)
-    await_report(cluster, router)
     cluster.apply(tenant=[a])
     assert "--readmit b" in cluster.try_apply({"tenant": [a, b]}).stderr
     assert statuses(router, kept, revoked) == [200, 401]

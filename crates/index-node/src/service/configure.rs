@@ -149,9 +149,14 @@ impl Service {
 
     /// A version with its settings. The number 0 stands for the present version, which also has keys.
     pub(super) async fn version(&self, number: u64) -> Result<v1::ConfigurationReply, Status> {
+        let is_restored = (self.node.consensus).read(|state| state.registry().history.is_restored());
+        if is_restored {
+            // The level may depend on what they report.
+            self.node.await_routers().await;
+        }
         let without_version = v1::ConfigurationReply {
             feature_level: self.node.level_of_next_change().await.0,
-            is_restored: (self.node.consensus).read(|state| state.registry().history.is_restored()),
+            is_restored,
             ..v1::ConfigurationReply::default()
         };
         let all = self.configurations();

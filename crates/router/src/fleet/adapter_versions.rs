@@ -58,23 +58,23 @@ fn choose(paths: &BTreeMap<String, Holders>, remember: impl Fn(&str, PathRecord)
 /// Finds the version of each adapter that gets requests, and keeps them from the workers with another one.
 pub(super) fn settle(pool: &mut Pool, kept: &Kept) {
     kept.hide_outdated(pool);
-    let mut versions: BTreeMap<String, BTreeMap<String, Holders>> = BTreeMap::new();
+    // For each adapter, the paths of the workers that stay, and of those that leave.
+    let mut versions: BTreeMap<String, [BTreeMap<String, Holders>; 2]> = BTreeMap::new();
     for worker in &pool.workers {
         let Some(served) = worker.engine.served() else { continue };
-        // Such a worker has no say in the version, but its last requests keep their salt.
         let is_leaving = worker.draining || worker.engine.is_down();
         let listed = served.adapters.iter();
         for (name, loaded) in listed.filter(|(name, _)| worker.adapter(name).is_some()) {
             if let Some(path) = &loaded.path {
-                let paths = versions.entry(name.clone()).or_default();
-                if !is_leaving {
-                    paths.entry(path.clone()).or_default().add(worker, loaded);
-                }
+                let paths = &mut versions.entry(name.clone()).or_default()[usize::from(is_leaving)];
+                paths.entry(path.clone()).or_default().add(worker, loaded);
             }
         }
     }
 
-    for (name, paths) in versions {
+    for (name, [staying, leaving]) in versions {
+        // The path is a part of the salt, which must last until the adapter's last request.
+        let paths = if staying.is_empty() { leaving } else { staying };
         let chosen = choose(&paths, |path, shown| kept.history.note(&pool.name, &name, path, shown));
         let version = pool.adapter_versions.entry(name).or_default();
         version.path = chosen.cloned().unwrap_or_default();
