@@ -71,8 +71,12 @@ fn index_is_exact(cluster: &Cluster) -> (bool, Vec<Value>) {
     (workers.len() == 4 && workers.iter().all(is_exact), workers)
 }
 
+/// Waits until the index has the exact cache contents of every worker, and no router doubts one.
 fn wait_until_exact(cluster: &Cluster) {
-    eventually_blocking("every worker is exact", || index_is_exact(cluster));
+    eventually_blocking("every worker is exact", || {
+        let (is_exact, workers) = index_is_exact(cluster);
+        (is_exact && workers.iter().all(|w| w["exact"] == true), workers)
+    });
 }
 
 /// For each shared prefix, the cached tokens that a router knows of on the best worker.
@@ -247,10 +251,10 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
     keep_running(&load);
     for batches in [5, 500] {
         lose_batches(&engine, batches, false);
-        wait_until_exact(&cluster);
+        eventually_blocking("the index is exact", || index_is_exact(&cluster));
     }
     (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&engine, 3_000 + n));
-    wait_until_exact(&cluster);
+    eventually_blocking("the index is exact", || index_is_exact(&cluster));
     if soak() {
         // This loss evicts the earlier prompts. New events would verify the blocks before any response can, so the
         // prompts are cached again first.
