@@ -234,6 +234,11 @@ impl LoadHub {
         loads.map(|(source, _)| source.clone()).collect()
     }
 
+    /// The age of a source's load report, unless that has expired.
+    pub(crate) fn age_of(&self, source: &str) -> Option<Duration> {
+        self.table.lock().loads.get(source).map(|kept| kept.at.elapsed())
+    }
+
     /// Whether a router reports revoked keys that the index may lack.
     pub(crate) fn knows_revoked_keys(&self) -> bool {
         let RoutersReply { routers, absent } = self.routers();

@@ -1,6 +1,7 @@
 //! Compares each pool's engines with those that its last events have described.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cairn_index::{Change, Event, EventKind, LeaseState, Registry};
 
@@ -10,8 +11,9 @@ const INTERVAL_MS: u64 = 60_000;
 const SLACK_MS: u64 = 3_000;
 
 /// What the registry says of an engine. It is enough if one rank does.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct State {
+    source: String,
     is_silent: bool,
     is_draining: bool,
 }
@@ -25,8 +27,6 @@ pub(super) struct Engines {
     /// The version of the registry that was compared last.
     version: Option<u64>,
     pools: BTreeMap<String, Pool>,
-    /// A source of each engine that the node has only read from its disk, by URL. In a backup, such an engine may be long gone.
-    unheard: BTreeMap<String, String>,
 }
 
 #[derive(Default)]
@@ -41,7 +41,11 @@ struct Pool {
 
 #[derive(Default)]
 struct Engine {
-    /// When its lease lapsed, and how many engines of the pool had a lease and no drain until then.
+    source: String,
+    joined_ms: u64,
+    /// When its agent last reported. `None` if the node has only read it from its disk: in a backup, such an engine may be long gone.
+    heard_ms: Option<u64>,
+    /// When its lease lapsed, and how many engines the pool had when it fell silent.
     lapse: Option<(u64, usize)>,
     is_draining: bool,
     /// When it was last seen with a drain.
@@ -62,15 +66,14 @@ impl Engines {
             grace_ms,
             version: None,
             pools: BTreeMap::new(),
-            unheard: BTreeMap::new(),
         }
     }
 
-    /// Takes note of the `sources` whose agents report.
-    pub(super) fn hear(&mut self, sources: impl FnOnce() -> HashSet<String>) {
-        if !self.unheard.is_empty() {
-            let sources = sources();
-            self.unheard.retain(|_, source| !sources.contains(source));
+    /// Takes note of the age of each source's last report.
+    pub(super) fn hear(&mut self, age_of: impl Fn(&str) -> Option<Duration>, now_ms: u64) {
+        for engine in self.pools.values_mut().flat_map(|pool| pool.engines.values_mut()) {
+            let heard_ms = age_of(&engine.source).map(|age| now_ms.saturating_sub(age.as_millis() as u64));
+            engine.heard_ms = engine.heard_ms.max(heard_ms);
         }
     }
 
@@ -80,16 +83,19 @@ impl Engines {
         if registry.seed.is_some() && self.version != Some(registry.version) {
             self.compare(present(registry), now_ms);
             if self.version.replace(registry.version).is_none() {
-                self.pools.values_mut().for_each(|pool| pool.untold.clear());
-                for (_, worker) in registry.engines() {
-                    let source = registry.sources.get(&worker.source);
-                    let url = &worker.spec.engine_url;
-                    self.unheard
-                        .extend(source.map(|source| (url.clone(), source.name.clone())));
-                }
+                self.take_as_read_from_disk();
             }
         }
         self.due(now_ms)
+    }
+
+    fn take_as_read_from_disk(&mut self) {
+        for pool in self.pools.values_mut() {
+            pool.untold.clear();
+            for engine in pool.engines.values_mut() {
+                (engine.joined_ms, engine.heard_ms) = (0, None);
+            }
+        }
     }
 
     fn compare(&mut self, mut all: Present, now_ms: u64) {
@@ -98,7 +104,8 @@ impl Engines {
         }
         for (name, Pool { engines, untold, .. }) in &mut self.pools {
             let present = all.remove(name).unwrap_or_default();
-            let with_lease = serving(engines);
+            let mut joins_ms = Vec::from_iter(serving(engines).map(|engine| engine.joined_ms));
+            joins_ms.sort_unstable();
             let mut tell = |url: &String, kind, size| {
                 // This change undoes an untold one.
                 if untold.remove(url).is_none() {
@@ -111,7 +118,7 @@ impl Engines {
             }
 
             for (url, engine) in engines.extract_if(.., |url, _| !present.contains_key(url)) {
-                let was_heard = self.unheard.remove(&url).is_none();
+                let was_heard = engine.heard_ms.is_some();
                 let loss = engine.lapse.filter(|(lapsed_ms, _)| {
                     // An agent that returns removes its former engines before the grace ends.
                     let has_expired = now_ms + SLACK_MS >= lapsed_ms + self.grace_ms;
@@ -127,14 +134,21 @@ impl Engines {
             for (url, state) in present {
                 let engine = engines.entry(url).or_insert_with_key(|url| {
                     tell(url, EventKind::EnginesJoined, 0);
-                    Engine::default()
+                    Engine {
+                        joined_ms: now_ms,
+                        heard_ms: Some(now_ms),
+                        ..Engine::default()
+                    }
                 });
-                engine.is_draining = state.is_draining;
-                engine.lapse = state.is_silent.then(|| engine.lapse.unwrap_or((now_ms, with_lease)));
+                (engine.source, engine.is_draining) = (state.source, state.is_draining);
+                // A lease outlasts its agent, above all through elections. An engine that has joined meanwhile is a replacement.
+                let silent_ms = engine.heard_ms.unwrap_or(now_ms) + SLACK_MS;
+                let before = joins_ms.partition_point(|joined_ms| *joined_ms <= silent_ms);
+                engine.lapse = state.is_silent.then(|| engine.lapse.unwrap_or((now_ms, before)));
             }
 
             // A later scale-in must not undo a replacement.
-            let size = serving(engines);
+            let size = serving(engines).count();
             let lapses = engines.values_mut().flat_map(|engine| &mut engine.lapse);
             lapses
                 .filter(|(_, before)| *before <= size)
@@ -186,10 +200,10 @@ impl Engines {
     }
 }
 
-/// The number of engines with a lease and no drain.
-fn serving(engines: &BTreeMap<String, Engine>) -> usize {
+/// The engines with a lease and no drain.
+fn serving(engines: &BTreeMap<String, Engine>) -> impl Iterator<Item = &Engine> {
     let serves = |engine: &&Engine| engine.lapse.is_none() && !engine.is_draining;
-    engines.values().filter(serves).count()
+    engines.values().filter(serves)
 }
 
 fn present(registry: &Registry) -> Present {
@@ -197,8 +211,10 @@ fn present(registry: &Registry) -> Present {
     for (_, worker) in registry.engines() {
         let of_pool = all.entry(worker.pool.clone()).or_default();
         let state = of_pool.entry(worker.spec.engine_url.clone()).or_default();
-        let source = registry.sources.get(&worker.source);
-        state.is_silent |= source.is_some_and(|source| source.lease != LeaseState::Live);
+        if let Some(source) = registry.sources.get(&worker.source) {
+            state.source.clone_from(&source.name);
+            state.is_silent |= source.lease != LeaseState::Live;
+        }
         state.is_draining |= worker.draining;
     }
     all
@@ -210,13 +226,24 @@ mod tests {
 
     use super::*;
 
-    /// Each character is an engine: `u` is up, `s` is silent, `d` drains, and `-` is absent. Returns each event's second, kind, count
-    /// and engines.
+    /// Each character is an engine: `u` is up, `k` is killed but has its lease, `s` has lost that, `d` drains, and `-` is absent.
+    /// Returns each event's second, kind, count and engines.
     fn step(engines: &mut Engines, second: u64, states: &str) -> Vec<(u64, EventKind, u32, u32)> {
+        let reports = |source: &str| {
+            matches!(
+                states.as_bytes().get(source.parse::<usize>().unwrap()),
+                Some(b'u' | b'd')
+            )
+        };
+        engines.hear(|source| reports(source).then_some(Duration::ZERO), second * 1_000);
         let present = states.char_indices().filter(|(_, state)| *state != '-');
         let present = present.map(|(number, state)| {
-            let (is_silent, is_draining) = (state == 's', state == 'd');
-            (format!("http://e{number}"), State { is_silent, is_draining })
+            let state = State {
+                source: number.to_string(),
+                is_silent: state == 's',
+                is_draining: state == 'd',
+            };
+            (format!("http://e{number}"), state)
         });
         engines.compare([("m".to_owned(), present.collect())].into(), second * 1_000);
         let brief = |event: Event| (event.at_ms / 1_000, event.kind, event.count, event.engines);
@@ -282,11 +309,22 @@ mod tests {
     }
 
     #[test]
+    fn engine_that_joins_within_the_lease_of_a_dead_one_replaces_it() {
+        for (at_the_join, before) in [("kuu", 0), ("uuu", 3)] {
+            let engines = &mut Engines::new(10_000, 4_000);
+            for (second, states) in [(1, "uu"), (100, "uu"), (105, at_the_join), (115, "suu")] {
+                step(engines, second, states);
+            }
+            assert_eq!(step(engines, 119, "-uu"), [(119, EnginesLost, 1, before)]);
+        }
+    }
+
+    #[test]
     fn engine_that_only_a_backup_has_is_no_loss() {
         let engines = &mut Engines::new(1_000, 4_000);
         step(engines, 1, "uu");
-        engines.unheard = [0, 1].map(|n| (format!("http://e{n}"), format!("source-{n}"))).into();
-        engines.hear(|| ["source-1".to_owned()].into());
+        engines.take_as_read_from_disk();
+        step(engines, 2, "ku");
         step(engines, 100, "ss");
         let events = step(engines, 104, "--");
         assert_eq!(events, [(104, EnginesLost, 1, 2), (104, EnginesLeft, 1, 0)]);
