@@ -11,7 +11,8 @@ from testkit import wait_until
 CAPACITY_TOKENS = 6_400
 
 
-@pytest.mark.parametrize("backend", ["fast_file", pytest.param("file", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("backend", ["fast_file", "file"])
 def test_sglang_meets_the_targets_of_a_directory(tmp_path: Path, backend: str) -> None:
     tier = tmp_path / "tier"
     [flags] = manual_flags("sglang", "tiering.md", tier, MODEL)

@@ -104,8 +104,8 @@ def lose_batches(load, engine):
     load.cluster.agent.start()
 
 
-@pytest.mark.parametrize(("number", "disturb"), [
-    pytest.param(0, reset, marks=pytest.mark.soak), (1, restart), pytest.param(2, lose_batches, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize(("number", "disturb"), [(0, reset), (1, restart), (2, lose_batches)])
 def test_no_stale_blocks_are_predicted(load, number, disturb):
     work, _ = prompts(1)
     load.run(work, "kv")  # fills the caches

@@ -22,7 +22,7 @@ from load import tokens
 from paced_engines import vllm_release
 from processes import BLOCK, HERE, MODEL, Cluster, Engine, Process, call, call_json, free_ports, wait_until
 
-pytestmark = pytest.mark.part("real-newest")
+pytestmark = [pytest.mark.soak, pytest.mark.part("real-newest")]
 
 LENGTHS = (5_500, 6_500, 7_500)
 ATTEMPTS = 5
@@ -31,9 +31,8 @@ ROLES = {"prefill": "kv_producer", "decode": "kv_consumer"}
 SET_UPS = [
     pytest.param(("NixlConnector", ROLES), id="nixl"),
     # Usually only for the tests without further parameters.
-    pytest.param(
-        ("NixlConnector", dict.fromkeys(ROLES, "kv_both")), id="kv_both", marks=[pytest.mark.soak, pytest.mark.full(but=["kv_both"])]),
-    pytest.param(("MooncakeConnector", ROLES), id="mooncake", marks=pytest.mark.soak)]
+    pytest.param(("NixlConnector", dict.fromkeys(ROLES, "kv_both")), id="kv_both", marks=pytest.mark.full(but=["kv_both"])),
+    pytest.param(("MooncakeConnector", ROLES), id="mooncake")]
 
 
 def transfer_config(connector, role, kv_role):
@@ -197,15 +196,14 @@ def test_transferred_prompts_give_the_same_text(cluster, trace_ids):
 @pytest.mark.parametrize(("n", "path", "stream"), [
     (3, "/v1/messages", True),
     (4, "/v1/responses", True),
-    pytest.param(5, "/v1/messages", False, marks=pytest.mark.soak),
-    pytest.param(6, "/v1/responses", False, marks=pytest.mark.soak)])
+    (5, "/v1/messages", False),
+    (6, "/v1/responses", False)])
 def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path, stream):
     before = transferred(cluster.engines[1])
     check(n, LENGTHS[0], cluster, path, stream)
     assert transferred(cluster.engines[1]) - before >= LENGTHS[0] - 64
 
 
-@pytest.mark.soak
 def test_usage_has_the_cache_hit_of_the_prefill_engine(cluster, trace_ids):
     url, prefill = cluster.router_urls[0], cluster.engines[0]
     for attempt in range(ATTEMPTS):
@@ -249,7 +247,7 @@ def hit_in_trace(jaeger, request):
     return root["cairn.cache_tier"], root["gen_ai.usage.cache_read.input_tokens"]
 
 
-@pytest.mark.parametrize("ending", [*split_endings.ALL, pytest.param(split_endings.prefill_killed_before_transfer, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("ending", [*split_endings.ALL, split_endings.prefill_killed_before_transfer])
 def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
     for each in cluster.engines:
         if not each.alive():
@@ -266,7 +264,6 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
     assert not any(each.metric("vllm:nixl_num_kv_expired_reqs_total") for each in left), "blocks stayed reserved until their lease expired"
 
 
-@pytest.mark.soak
 @pytest.mark.part("real")  # Its tier runs only on the oldest vLLM.
 @pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")
 def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
