@@ -1,16 +1,16 @@
 """Five fleets of `cairn engine` with their loads. They are pools of one cluster and have slow steps, which saves processor time."""
 
+import asyncio
 import json
 import random
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-import client
+import aiohttp
 from testbed import Router, Testbed
-from testkit import wait_until
+from testkit import HANG_SECONDS, wait_until
 
 TTFT_MS, TPOT_MS = 2_000, 150
 COSTS = {"step_base_s": 0.06, "prefill_token_s": 5e-4, "prefill_pair_s": 2e-8, "decode_sequence_s": 2e-3, "decode_context_s": 1e-6}
@@ -92,40 +92,39 @@ def start_cluster(bed: Testbed, fleets: dict[str, tuple[Layout, int]], count: in
     return routers
 
 
-def send(router: Router, body: Settings) -> tuple[bool, list[int]]:
+async def send(session: aiohttp.ClientSession, router: Router, body: Settings) -> tuple[bool, list[int]]:
     """Whether the response was in time, and its tokens."""
-    connection, times, tokens = client.connect(router.url), [], []
-    sent = time.monotonic()
-    connection.request("POST", "/v1/completions", json.dumps(body), {"content-type": "application/json"})
-    response = connection.getresponse()
-    assert response.status == 200, response.read()
-    for line in response:
-        assert not line.startswith(b'data: {"error"'), line
-        for choice in json.loads(line[6:]).get("choices", []) if line.startswith(b"data: {") else []:
-            times.append(time.monotonic())
-            tokens += choice["token_ids"]
-    connection.close()
+    sent, times, tokens = time.monotonic(), [], []
+    async with session.post(f"{router.url}/v1/completions", json=body) as response:
+        assert response.status == 200, await response.read()
+        async for line in response.content:
+            assert not line.startswith(b'data: {"error"'), line
+            for choice in json.loads(line[6:]).get("choices", []) if line.startswith(b"data: {") else []:
+                times.append(time.monotonic())
+                tokens += choice["token_ids"]
     assert len(tokens) == body["max_tokens"]
     return 1e3 * (times[0] - sent) <= TTFT_MS and 1e3 * (times[-1] - times[0]) <= TPOT_MS * (len(tokens) - 1), tokens
 
 
-def share_in_time(routers: Sequence[Router], load: list[tuple[str, list[Turn]]]) -> float:
-    """Sends the load, and judges it as its clients do. A turn contains the last answer, so it waits for that."""
+async def share_in_time(routers: Sequence[Router], load: list[tuple[str, list[Turn]]]) -> float:
+    """Sends the load, and judges it as its clients do. A turn contains the last answer, so it waits for that.
+
+    Users are tasks, because hundreds of threads that wait for Python's lock take a whole core, and never catch up."""
     began = time.monotonic()
 
-    def converse(user: int) -> list[bool]:
+    async def converse(user: int) -> list[bool]:
         (model, turns), draw, prompt, results = load[user], random.Random(user), list(range(100, 300)), []
         for number, turn in enumerate(turns):
-            time.sleep(max(0, began + turn.at - time.monotonic()))
+            await asyncio.sleep(began + turn.at - time.monotonic())
             prompt += draw.choices(range(10, 3_900), k=turn.added_tokens)
             body = {"model": model, "prompt": prompt, "max_tokens": turn.output_tokens, "ignore_eos": True, "return_token_ids": True}
             stream = {"stream": True, "stream_options": {"include_usage": True}}
-            is_in_time, answer = send(routers[(user + number) % len(routers)], body | stream)
+            is_in_time, answer = await send(session, routers[(user + number) % len(routers)], body | stream)
             results.append(is_in_time)
             prompt += answer
         return results
 
-    # Users start in order, and far fewer than these talk at once.
-    with ThreadPoolExecutor(200) as users:
-        results = [each for results in users.map(converse, range(len(load))) for each in results]
+    connector, timeout = aiohttp.TCPConnector(limit=0, force_close=True), aiohttp.ClientTimeout(sock_read=HANG_SECONDS)
+    async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
+        results = [each for results in await asyncio.gather(*map(converse, range(len(load)))) for each in results]
     return sum(results) / len(results)

@@ -1,9 +1,9 @@
 """Replays explain five kinds of live fleets, and predict each with one more engine. See docs/record.md."""
 
+import asyncio
 import json
 import os
 import signal
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from recorded_fleets import LAYOUTS, TPOT_MS, TTFT_MS, conversations, share_in_time, start
@@ -27,12 +27,11 @@ def test_past_is_explained_and_one_more_engine_predicted(today):
         recorders.append(today.start(f"record-{name}", ["record", "--output", str(today.folder / name), *options]))
     wait_until("all record", lambda: all(recorder.text().startswith("recording") for recorder in recorders))
 
-    def load(model):
-        layout, _ = fleets[model]
-        return 100 * share_in_time(routers[model], conversations(layout, model, SECONDS, SEED))
+    async def play():
+        loads = (share_in_time(routers[model], conversations(layout, model, SECONDS, SEED)) for model, (layout, _) in fleets.items())
+        return [100 * share for share in await asyncio.gather(*loads)]
 
-    with ThreadPoolExecutor(len(fleets)) as loads:
-        live = dict(zip(fleets, loads.map(load, fleets), strict=True))
+    live = dict(zip(fleets, asyncio.run(play()), strict=True))
     for recorder in recorders:
         recorder.signal(signal.SIGINT)
         assert recorder.wait() == 0
