@@ -42,7 +42,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let Some(node) = node.upgrade() else { return };
         let (now, now_ms, leadership) = (Instant::now(), now_ms(), node.current_leadership());
         // A follower watches too, because its leader may be lost together with engines.
-        engines.hear(|source| node.loads.age_of(source), now_ms);
+        engines.hear(|source| node.loads.age_of(source));
         let of_engines = node.consensus.read(|state| engines.observe(state.registry(), now_ms));
         if !leadership.leads {
             term = None;

@@ -42,11 +42,13 @@ struct Pool {
 #[derive(Default)]
 struct Engine {
     source: String,
-    joined_ms: u64,
-    /// When its agent last reported. `None` if the node has only read it from its disk: in a backup, such an engine may be long gone.
-    heard_ms: Option<u64>,
-    /// When its lease lapsed, and how many engines the pool had when it fell silent.
-    lapse: Option<(u64, usize)>,
+    /// Whether its agent reports. A lease outlasts that, above all through elections.
+    reports: bool,
+    /// The pool's size when its agent last reported, or 0 once the pool has had that size again. `None` if the node has only read
+    /// the engine from its disk: in a backup, it may be long gone.
+    size_before: Option<usize>,
+    /// When its lease lapsed.
+    lapsed_ms: Option<u64>,
     is_draining: bool,
     /// When it was last seen with a drain.
     drained_ms: Option<u64>,
@@ -70,10 +72,9 @@ impl Engines {
     }
 
     /// Takes note of the age of each source's last report.
-    pub(super) fn hear(&mut self, age_of: impl Fn(&str) -> Option<Duration>, now_ms: u64) {
+    pub(super) fn hear(&mut self, age_of: impl Fn(&str) -> Option<Duration>) {
         for engine in self.pools.values_mut().flat_map(|pool| pool.engines.values_mut()) {
-            let heard_ms = age_of(&engine.source).map(|age| now_ms.saturating_sub(age.as_millis() as u64));
-            engine.heard_ms = engine.heard_ms.max(heard_ms);
+            engine.reports = age_of(&engine.source).is_some_and(|age| age <= Duration::from_millis(SLACK_MS));
         }
     }
 
@@ -93,7 +94,7 @@ impl Engines {
         for pool in self.pools.values_mut() {
             pool.untold.clear();
             for engine in pool.engines.values_mut() {
-                (engine.joined_ms, engine.heard_ms) = (0, None);
+                (engine.reports, engine.size_before) = (false, None);
             }
         }
     }
@@ -104,8 +105,6 @@ impl Engines {
         }
         for (name, Pool { engines, untold, .. }) in &mut self.pools {
             let present = all.remove(name).unwrap_or_default();
-            let mut joins_ms = Vec::from_iter(serving(engines).map(|engine| engine.joined_ms));
-            joins_ms.sort_unstable();
             let mut tell = |url: &String, kind, size| {
                 // This change undoes an untold one.
                 if untold.remove(url).is_none() {
@@ -118,13 +117,12 @@ impl Engines {
             }
 
             for (url, engine) in engines.extract_if(.., |url, _| !present.contains_key(url)) {
-                let was_heard = engine.heard_ms.is_some();
-                let loss = engine.lapse.filter(|(lapsed_ms, _)| {
+                let loss = engine.lapsed_ms.zip(engine.size_before).filter(|(lapsed_ms, _)| {
                     // An agent that returns removes its former engines before the grace ends.
                     let has_expired = now_ms + SLACK_MS >= lapsed_ms + self.grace_ms;
                     // Operators undo the drain of an engine once it has stopped for good.
                     let silent_ms = lapsed_ms.saturating_sub(self.lease_ms + SLACK_MS);
-                    was_heard && has_expired && engine.drained_ms.is_none_or(|at_ms| at_ms < silent_ms)
+                    has_expired && engine.drained_ms.is_none_or(|at_ms| at_ms < silent_ms)
                 });
                 match loss {
                     Some((_, before)) => tell(&url, EventKind::EnginesLost, before),
@@ -135,30 +133,12 @@ impl Engines {
                 let engine = engines.entry(url).or_insert_with_key(|url| {
                     tell(url, EventKind::EnginesJoined, 0);
                     Engine {
-                        joined_ms: now_ms,
-                        heard_ms: Some(now_ms),
+                        reports: true,
                         ..Engine::default()
                     }
                 });
                 (engine.source, engine.is_draining) = (state.source, state.is_draining);
-                // A lease outlasts its agent, above all through elections. An engine that has joined meanwhile is a replacement.
-                let silent_ms = engine.heard_ms.unwrap_or(now_ms) + SLACK_MS;
-                let before = joins_ms.partition_point(|joined_ms| *joined_ms <= silent_ms);
-                engine.lapse = state.is_silent.then(|| engine.lapse.unwrap_or((now_ms, before)));
-            }
-
-            // A later scale-in must not undo a replacement.
-            let size = serving(engines).count();
-            let lapses = engines.values_mut().flat_map(|engine| &mut engine.lapse);
-            lapses
-                .filter(|(_, before)| *before <= size)
-                .for_each(|(_, before)| *before = 0);
-            for own in untold.values_mut() {
-                if own.kind == EventKind::EnginesJoined {
-                    own.size = own.size.max(size);
-                } else if own.size <= size {
-                    own.size = 0;
-                }
+                engine.lapsed_ms = state.is_silent.then(|| engine.lapsed_ms.unwrap_or(now_ms));
             }
         }
     }
@@ -166,6 +146,7 @@ impl Engines {
     fn due(&mut self, now_ms: u64) -> Vec<Event> {
         let mut events = Vec::new();
         for (name, pool) in &mut self.pools {
+            pool.note_size();
             let has_loss = pool.untold.values().any(|own| own.kind == EventKind::EnginesLost);
             if has_loss && now_ms >= pool.next_loss_ms {
                 pool.next_loss_ms = now_ms + INTERVAL_MS;
@@ -200,10 +181,28 @@ impl Engines {
     }
 }
 
-/// The engines with a lease and no drain.
-fn serving(engines: &BTreeMap<String, Engine>) -> impl Iterator<Item = &Engine> {
-    let serves = |engine: &&Engine| engine.lapse.is_none() && !engine.is_draining;
-    engines.values().filter(serves)
+impl Pool {
+    /// Counts the engines that report and don't drain. The count is noted at once, so that a later scale-in undoes no replacement.
+    fn note_size(&mut self) {
+        let is_live = |engine: &Engine| engine.reports && engine.lapsed_ms.is_none();
+        let serves = |engine: &&Engine| is_live(engine) && !engine.is_draining;
+        let size = self.engines.values().filter(serves).count();
+        let unless_reached = |before: usize| if before <= size { 0 } else { before };
+
+        for engine in self.engines.values_mut() {
+            engine.size_before = if is_live(engine) {
+                Some(size)
+            } else {
+                engine.size_before.map(unless_reached)
+            };
+        }
+        for own in self.untold.values_mut() {
+            own.size = match own.kind {
+                EventKind::EnginesJoined => own.size.max(size),
+                _ => unless_reached(own.size),
+            };
+        }
+    }
 }
 
 fn present(registry: &Registry) -> Present {
@@ -235,7 +234,7 @@ mod tests {
                 Some(b'u' | b'd')
             )
         };
-        engines.hear(|source| reports(source).then_some(Duration::ZERO), second * 1_000);
+        engines.hear(|source| reports(source).then_some(Duration::ZERO));
         let present = states.char_indices().filter(|(_, state)| *state != '-');
         let present = present.map(|(number, state)| {
             let state = State {
@@ -309,13 +308,20 @@ mod tests {
     }
 
     #[test]
-    fn engine_that_joins_within_the_lease_of_a_dead_one_replaces_it() {
-        for (at_the_join, before) in [("kuu", 0), ("uuu", 3)] {
+    fn loss_is_measured_from_the_last_report() {
+        for (what, within_the_lease, afterwards, before) in [
+            ("replaced", ["kuu", "kuuu", "suuu"], "-uuu", 0),
+            ("grown before", ["uuuu", "kuuu", "suuu"], "-uuu", 4),
+            ("one replacement for two", ["kuu", "skuu", "ssuu"], "--uu", 3),
+            ("rolling update", ["kdu", "kduu", "sduu"], "-duu", 3),
+        ] {
             let engines = &mut Engines::new(10_000, 4_000);
-            for (second, states) in [(1, "uu"), (100, "uu"), (105, at_the_join), (115, "suu")] {
+            step(engines, 1, "uuu");
+            for (second, states) in (100..).step_by(5).zip(within_the_lease) {
                 step(engines, second, states);
             }
-            assert_eq!(step(engines, 119, "-uu"), [(119, EnginesLost, 1, before)]);
+            let events = step(engines, 119, afterwards);
+            assert_eq!((events[0].1, events[0].3), (EnginesLost, before), "{what}");
         }
     }
 
@@ -327,7 +333,7 @@ mod tests {
         step(engines, 2, "ku");
         step(engines, 100, "ss");
         let events = step(engines, 104, "--");
-        assert_eq!(events, [(104, EnginesLost, 1, 2), (104, EnginesLeft, 1, 0)]);
+        assert_eq!(events, [(104, EnginesLost, 1, 1), (104, EnginesLeft, 1, 0)]);
     }
 
     #[test]
