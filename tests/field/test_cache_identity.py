@@ -341,11 +341,16 @@ def test_rollout_of_an_adapter_serves_its_later_version(today, by_restart):
     assert {use(router, engines, model="x").used.adapter for _ in range(6)} == {"new"}
 
 
-def test_adapter_keeps_its_salt_while_its_last_engine_drains(today):
-    engines, index = [CachingEngine(), CachingEngine()], today.index()
+@pytest.mark.parametrize("later_one_has_died", [False, True])
+def test_adapter_keeps_its_salt_while_its_last_engine_drains(today, later_one_has_died):
+    engines, index = [CachingEngine(), CachingEngine(), CachingEngine()], today.index()
     engines[0].adapters["x"] = "/x", "old"
+    if later_one_has_died:
+        engines[2].adapters["x"] = "/y", "new"
     today.agent(index, [{"url": engine.url, **OFF} for engine in engines])
     router = today.router_of(index, engines)
+    engines.pop().stop()
+    wait_until("the first engine serves the adapter", lambda: router.complete(BODY | {"model": "x"}).status == 200 and engines[0].uses)
     first = use(router, engines, model="x", prompt="a question " * 500)
 
     today.start("drain", ["drain", engines[0].url, "--wait", "--timeout", "60m", "--index", index, "--router", router.url])

@@ -58,23 +58,27 @@ fn choose(paths: &BTreeMap<String, Holders>, remember: impl Fn(&str, PathRecord)
 /// Finds the version of each adapter that gets requests, and keeps them from the workers with another one.
 pub(super) fn settle(pool: &mut Pool, kept: &Kept) {
     kept.hide_outdated(pool);
-    // For each adapter, the paths of the workers that stay, and of those that leave.
-    let mut versions: BTreeMap<String, [BTreeMap<String, Holders>; 2]> = BTreeMap::new();
+    // For each adapter, the paths of the workers that stay, of those that drain, and of those that are down.
+    let mut versions: BTreeMap<String, [BTreeMap<String, Holders>; 3]> = BTreeMap::new();
     for worker in &pool.workers {
         let Some(served) = worker.engine.served() else { continue };
-        let is_leaving = worker.draining || worker.engine.is_down();
+        let group = if worker.engine.is_down() {
+            2
+        } else {
+            usize::from(worker.draining)
+        };
         let listed = served.adapters.iter();
         for (name, loaded) in listed.filter(|(name, _)| worker.adapter(name).is_some()) {
             if let Some(path) = &loaded.path {
-                let paths = &mut versions.entry(name.clone()).or_default()[usize::from(is_leaving)];
+                let paths = &mut versions.entry(name.clone()).or_default()[group];
                 paths.entry(path.clone()).or_default().add(worker, loaded);
             }
         }
     }
 
-    for (name, [staying, leaving]) in versions {
+    for (name, groups) in versions {
         // The path is a part of the salt, which must last until the adapter's last request.
-        let paths = if staying.is_empty() { leaving } else { staying };
+        let paths = groups.into_iter().find(|paths| !paths.is_empty()).unwrap_or_default();
         let chosen = choose(&paths, |path, shown| kept.history.note(&pool.name, &name, path, shown));
         let version = pool.adapter_versions.entry(name).or_default();
         version.path = chosen.cloned().unwrap_or_default();
