@@ -55,7 +55,7 @@ pub struct QueueConfig {
     pub keep_alive_after_ms: u64,
     /// Time in ms for which a request waits while its pool has no engine, before it gets status 503. The two limits above apply.
     pub wait_for_engine_ms: u64,
-    /// Time in ms for which requests wait after all engines of their pool were paused. Later ones get status 503.
+    /// Time in ms for which requests wait after all engines of their pool were paused. Then the pool counts as having no engine.
     pub wait_for_pause_ms: u64,
     /// Priority classes by name, such as `{ interactive = 10, batch = -10 }`. Higher numbers go first; requests without a class
     /// have 0. If there are classes, the router removes the engines' priority field and headers from requests.

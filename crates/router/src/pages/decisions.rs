@@ -65,6 +65,8 @@ pub struct Summary {
     pub decode: Option<String>,
     /// What has decided.
     pub reason: String,
+    /// Why token ids were missing or incomplete.
+    pub degraded: Option<String>,
     /// Number of candidates.
     pub candidates: usize,
     /// When the decision was made, and for what.

@@ -120,6 +120,7 @@ async fn routes_describe_workers_requests_and_prefixes() {
         (&json!(name), &json!(704), &json!(64))
     );
     assert_eq!(decision["candidates"], 2);
+    assert_eq!(decision.get("degraded"), Some(&Value::Null));
 
     let history = json_when(router.addr, "/cairn/history", |history| {
         let samples = history["samples"].as_array().unwrap();

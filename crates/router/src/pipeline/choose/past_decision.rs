@@ -115,6 +115,7 @@ impl PastDecision {
             chosen: worker_name(fleet, record.chosen),
             decode: record.decode.map(|id| worker_name(fleet, id)),
             reason: record.reason.as_str().into(),
+            degraded: self.degraded.map(|cause| cause.as_str().into()),
             candidates: self.workers,
             circumstances: self.circumstances(),
             ids,
