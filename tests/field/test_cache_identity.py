@@ -349,8 +349,10 @@ def test_adapter_keeps_its_salt_while_its_last_engine_drains(today, later_one_ha
         engines[2].adapters["x"] = "/y", "new"
     today.agent(index, [{"url": engine.url, **OFF} for engine in engines])
     router = today.router_of(index, engines)
-    engines.pop().stop()
-    wait_until("the first engine serves the adapter", lambda: router.complete(BODY | {"model": "x"}).status == 200 and engines[0].uses)
+    dead = engines.pop()
+    dead.is_down = True
+    wait_until("the engine is down", lambda: not router.reaches([dead]))
+    wait_until("the first engine serves the adapter", lambda: router.complete(BODY | {"model": "x"}).status == 200)
     first = use(router, engines, model="x", prompt="a question " * 500)
 
     today.start("drain", ["drain", engines[0].url, "--wait", "--timeout", "60m", "--index", index, "--router", router.url])
