@@ -123,6 +123,8 @@ def test_status_names_the_release_of_each_process(today):
     router = today.router_of(index, [engine])
     expected = [{"release": version(), "index_nodes": 1, "routers": 1, "agents": 1}]
     wait_until("all have reported", lambda: status(today, index)["releases"] == expected)
+    # A router's first report may precede the search for its own address.
+    wait_until("the router has named its URL", lambda: router.url in done(today, index, "status"))
     text = wait_until("the level has risen", lambda: "feature level 4 of 4" in (text := done(today, index, "status")) and text)
     assert line_with(text, "releases:") == f"releases: {version()} on 1 index node, 1 router, 1 agent"
     assert line_with(text, router.url).split()[2:] == [version(), "file", "-", "connected"]

@@ -139,17 +139,25 @@ def test_unequal_engines_and_targets_are_recorded(today):
     engines = [today.engine(timing={"speed": speed}) for speed in (1, 1, 0.2)]
     router, seeds = router_of(today, *engines, queue={"target_ttft_ms": 60_000}), itertools.count()
 
-    def differ_after_some_requests():
-        with ThreadPoolExecutor(6) as clients:
-            list(clients.map(router.complete, [request(next(seeds), stream=True, max_tokens=20) for _ in range(6)]))
+    def differs():
         known = poll(router).json()["engines"]
         return known["is_timing_unfit"] and "differ in speed" in str(known["doubts"])
 
-    wait_until("the router knows the slow engine", differ_after_some_requests)
-    recorder = Recorder(today, [router])
-    differ_after_some_requests()
-    recorder.finish()
-    assert recorder.fleet["is_timing_unfit"] and recorder.fleet["has_targets"]
+    def differ_after_some_requests():
+        with ThreadPoolExecutor(6) as clients:
+            list(clients.map(router.complete, [request(next(seeds), stream=True, max_tokens=20) for _ in range(6)]))
+        return differs()
+
+    # A busy machine slows the fast engines too, so the router may change its mind until the recording ends.
+    def record_while_they_differ():
+        wait_until("the router knows the slow engine", differ_after_some_requests)
+        recorder = Recorder(today, [router])
+        differ = differ_after_some_requests()
+        recorder.finish()
+        return differ and differs() and recorder.fleet
+
+    fleet = wait_until("the engines differ throughout a recording", record_while_they_differ)
+    assert fleet["is_timing_unfit"] and fleet["has_targets"]
 
 
 def test_stopped_reader_loses_rows_and_holds_no_request(today):
