@@ -151,7 +151,7 @@ def test_unequal_engines_and_targets_are_recorded(today):
     # A busy machine slows the fast engines too, so the router may change its mind until the recording ends.
     def record_while_they_differ():
         wait_until("the router knows the slow engine", differ_after_some_requests)
-        recorder = Recorder(today, [router])
+        recorder = Recorder(today, [router], name=f"trace-{next(seeds)}")
         differ = differ_after_some_requests()
         recorder.finish()
         return differ and differs() and recorder.fleet
