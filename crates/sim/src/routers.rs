@@ -11,7 +11,7 @@ use crate::agents::engine_url;
 use crate::following::Disk;
 use crate::model::{Event, FeedFrame, Generation};
 use crate::plan::{Bug, Plan};
-use crate::simulation::Simulation;
+use crate::simulation::{Link, Simulation};
 
 /// Time for which an engine that has closed its port may be silent, in microseconds.
 pub(crate) const SILENCE_US: u64 = 1_000_000;
@@ -299,7 +299,8 @@ impl Simulation {
             ViewState::Current
         }));
         let frame = Rc::new(self.fleet.routers[router].frame(now));
-        if quiet && process.subscribed_to.is_some() {
+        let (node, conn) = (process.subscribed_to, process.feed_conn);
+        if quiet && node.is_some_and(|node| !self.is_sending(Link::Feed, node, router, conn)) {
             self.router_unsubscribe(router);
         }
         self.check_frame(router, &frame);

@@ -189,6 +189,12 @@ impl Simulation {
         self.after(due - self.now, event);
     }
 
+    /// Whether a message is on its way on a connection.
+    pub(crate) fn is_sending(&self, link: Link, from: usize, to: usize, conn: u64) -> bool {
+        let last = self.fifo.get(&(link as u8, from, to, conn));
+        last.is_some_and(|due| *due >= self.now)
+    }
+
     /// Records an event in the trace.
     pub(crate) fn record(&mut self, what: &'static str, ids: &[u64]) {
         self.trace.record(self.now, what, ids);

@@ -13,19 +13,21 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::{Command, FeatureLevel, IndexState, LogIndex, Registry, codec};
-use cairn_net::security::{AuthChannel, Credentials};
+use cairn_net::security::Credentials;
 use cairn_net::{IndexMembers, cause_of};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::feed_client::FeedClient;
 use cairn_routing::ViewState;
+use http_body_util::BodyExt;
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
+use tower::ServiceExt;
 
 use crate::metrics::{Metrics, Reason};
 
-/// Maximum time between two frames. A node sends a frame at least every 250 ms, so a longer pause means that the stream
-/// has failed.
+/// A node sends a frame at least every 250 ms. After this time without a whole frame, the view is no longer current. If no part of a
+/// frame has arrived either, the stream has failed.
 const SILENCE_MAX: Duration = Duration::from_millis(1_000);
 /// A node is stale if its last contact with a quorum is older than this.
 const STALE_MS: u64 = 1_000;
@@ -265,7 +267,7 @@ enum FeedError {
     Broken(String),
     #[error("the node closed the feed")]
     Closed,
-    #[error("no frame arrived for {} ms", SILENCE_MAX.as_millis())]
+    #[error("nothing arrived for {} ms", SILENCE_MAX.as_millis())]
     Silent,
     #[error("the node's last contact with a quorum was {0} ms ago")]
     Stale(u64),
@@ -373,7 +375,13 @@ impl FeedSubscriber {
             Ok(channel) => channel,
             Err(error) => return FeedError::Unreachable(error.to_string()),
         };
-        let mut client: FeedClient<AuthChannel> = FeedClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        // On a slow link, one frame can take longer than `SILENCE_MAX`, and would take as long from every other node.
+        let has_bytes = &Arc::new(AtomicBool::new(false));
+        let channel = channel.map_response(|response| {
+            let has_bytes = Arc::clone(has_bytes);
+            response.map(|body| body.inspect_frame(move |_| has_bytes.store(true, Ordering::Relaxed)))
+        });
+        let mut client = FeedClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let request = {
             let index = self.view.index();
             v1::FollowRequest {
@@ -394,7 +402,12 @@ impl FeedSubscriber {
         // The chunks of an incomplete snapshot.
         let mut snapshot: Vec<u8> = Vec::new();
         loop {
+            has_bytes.store(false, Ordering::Relaxed);
             let frame = match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
+                Err(_) if has_bytes.load(Ordering::Relaxed) => {
+                    self.view.set_state(self.view.state_without_feed(), &*self.sink);
+                    continue;
+                }
                 Err(_) => return FeedError::Silent,
                 Ok(Err(status)) => return FeedError::Broken(cause_of(&status)),
                 Ok(Ok(None)) => return FeedError::Closed,

@@ -25,6 +25,7 @@ mod picker;
 mod proxy;
 mod rendering;
 mod routing;
+mod slow_link;
 mod split_apis;
 mod targets;
 mod traces;
