@@ -53,7 +53,6 @@ pub const WAITING: &[Check] = &[
     ("paced-slos", PACED, Pytest("tests/paced --soak -m soak --part paced-slos")),
     ("paced-routers", PACED, Pytest("tests/paced --soak -m soak --part paced-routers")),
     ("forecasts", PYTHON, Pytest("tests/field --soak -m soak --part forecasts")),
-    ("kube", PYTHON, Pytest("tests/kube --soak -m soak --part kube")),
     ("reference", PYTHON, Pytest("tests/reference --soak -m soak --part reference")),
     // Two runs, because the hit rate of a single run of the policy `random` can deviate by two percentage points.
     ("live-replay", &["build"], OnTrace(
@@ -72,6 +71,7 @@ pub const WAITING: &[Check] = &[
 #[rustfmt::skip]
 pub const BUSY: &[Check] = &[
     ("old-tests", PYTHON, Run("tests/last_release/old_tests.sh")),
+    ("kube", PYTHON, Pytest("tests/kube --soak -m soak --part kube")),
     ("real", VLLM, Pytest("tests/real --soak -m soak --part real")),
     ("real-newest", VLLM, Pytest("tests/real --soak -m soak --part real-newest --newest-vllm")),
     ("paced-recipes", PACED, Pytest("tests/paced --soak -m soak --part paced-recipes --newest-vllm")),

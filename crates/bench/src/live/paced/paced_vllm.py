@@ -14,8 +14,6 @@ from typing import Any
 
 # vLLM reads these while it is imported. Its development mode has /reset_prefix_cache.
 os.environ.update(VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", VLLM_CPU_OMP_THREADS_BIND="nobind", VLLM_SERVER_DEV_MODE="1")
-# /server_info fails unless it can list the packages with uv, which has installed them.
-os.environ["PATH"] += f"{os.pathsep}{Path(sys.prefix).parent / 'boot/bin'}"
 
 import vllm.distributed.utils
 import vllm.entrypoints.openai.api_server
@@ -26,6 +24,7 @@ from lockstep import Lockstep
 from pacing import Layer, Ports, Settings, Timing, TimingFile, Work, words
 from vllm.config import VllmConfig
 from vllm.entrypoints.cli.serve import ServeSubcommand
+from vllm.entrypoints.serve.dev.server_info import api_router as server_info
 from vllm.platforms.cpu import CpuPlatform
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 from vllm.v1.executor.abstract import Executor
@@ -168,6 +167,8 @@ def serve(model: Path, settings: Settings, ports: Ports) -> None:
     PacedExecutor.lockstep = Lockstep(PacedExecutor.timing, settings.local_ranks or timing.ranks)
     restore_gpu_defaults()
     meet_on_loopback()
+    # Each early request for /server_info would examine the host with dozens of programs, and take the CPU from the first steps.
+    server_info._get_system_env_info_cached = dict
     events = {
         "enable_kv_cache_events": True, "publisher": "zmq",
         "endpoint": f"tcp://*:{ports.events}", "replay_endpoint": f"tcp://*:{ports.replay}",
