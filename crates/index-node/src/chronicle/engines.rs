@@ -156,7 +156,8 @@ impl Engines {
             pool.next_ms = now_ms + INTERVAL_MS;
 
             let untold = std::mem::take(&mut pool.untold);
-            let present = pool.engines.values().filter(|engine| !engine.is_draining).count();
+            let stays = |engine: &&Engine| !engine.is_draining && engine.lapsed_ms.is_none();
+            let present = pool.engines.values().filter(stays).count();
             for kind in [EventKind::EnginesLost, EventKind::EnginesLeft, EventKind::EnginesJoined] {
                 let of_kind = || untold.iter().filter(|(_, own)| own.kind == kind);
                 let urls = Vec::from_iter(of_kind().map(|(url, _)| url.as_str()));
@@ -188,10 +189,13 @@ impl Pool {
         let serves = |engine: &&Engine| is_live(engine) && !engine.is_draining;
         let size = self.engines.values().filter(serves).count();
         let unless_reached = |before: usize| if before <= size { 0 } else { before };
+        // An engine that is silent now may return, and would then hide the loss of another.
+        let silent = self.engines.values().filter(|engine| !is_live(engine));
+        let whole = silent.filter_map(|engine| engine.size_before).fold(size, usize::max);
 
         for engine in self.engines.values_mut() {
             engine.size_before = if is_live(engine) {
-                Some(size)
+                Some(whole)
             } else {
                 engine.size_before.map(unless_reached)
             };
@@ -313,6 +317,7 @@ mod tests {
             ("replaced", ["kuu", "kuuu", "suuu"], "-uuu", 0),
             ("grown before", ["uuuu", "kuuu", "suuu"], "-uuu", 4),
             ("one replacement for two", ["kuu", "skuu", "ssuu"], "--uu", 3),
+            ("next to a pause", ["uku", "kku", "suu"], "-uu", 3),
             ("rolling update", ["kdu", "kduu", "sduu"], "-duu", 3),
         ] {
             let engines = &mut Engines::new(10_000, 4_000);
@@ -323,6 +328,14 @@ mod tests {
             let events = step(engines, 119, afterwards);
             assert_eq!((events[0].1, events[0].3), (EnginesLost, before), "{what}");
         }
+    }
+
+    #[test]
+    fn join_counts_no_engine_without_a_lease() {
+        let engines = &mut Engines::new(1_000, 4_000);
+        step(engines, 1, "uuu");
+        step(engines, 100, "usu");
+        assert_eq!(step(engines, 101, "usuu"), [(101, EnginesJoined, 1, 3)]);
     }
 
     #[test]
