@@ -20,6 +20,8 @@ pub(crate) const SILENCE_US: u64 = 1_000_000;
 const TICK_US: u64 = 50_000;
 /// A router leaves a node that sent nothing or had no quorum for this time, in microseconds.
 pub(crate) const STALE_US: u64 = 1_000_000;
+/// If all other nodes were too slow, a router waits for frames that arrive in parts, until none was slow for this time.
+const PATIENCE_US: u64 = 10_000_000;
 
 /// A router process, running or stopped.
 pub(crate) struct RouterProcess {
@@ -44,6 +46,10 @@ pub(crate) struct RouterProcess {
     pub(crate) sent_index: u64,
     pub(crate) last_frame_at: u64,
     pub(crate) quorum_age_us: u64,
+    subscribed_at: u64,
+    /// Feeds that were too slow, since the last one that lasted.
+    slow_feeds: usize,
+    patient_until: u64,
 
     /// For each engine, since when its health checks fail.
     pub(crate) closed_since: Vec<Option<u64>>,
@@ -71,6 +77,9 @@ impl RouterProcess {
             sent_index: 0,
             last_frame_at: 0,
             quorum_age_us: 0,
+            subscribed_at: 0,
+            slow_feeds: 0,
+            patient_until: 0,
 
             closed_since: vec![None; plan.engines],
             avoids: vec![false; plan.engines],
@@ -137,7 +146,9 @@ impl Simulation {
 
     pub(crate) fn router_unsubscribe(&mut self, router: usize) {
         let process = &mut self.routers[router];
-        process.subscribed_to = None;
+        if process.subscribed_to.take().is_some() && self.now - process.subscribed_at > PATIENCE_US {
+            process.slow_feeds = 0;
+        }
         process.feed_conn += 1;
         let generation = process.generation;
         let soon = self.rng.range(5_000, 100_000);
@@ -156,7 +167,9 @@ impl Simulation {
         }
         let process = &mut self.routers[router];
         process.subscribed_to = Some(node);
-        process.last_frame_at = self.now;
+        (process.subscribed_at, process.last_frame_at) = (self.now, self.now);
+        let is_patient = process.slow_feeds + 1 >= self.plan.nodes;
+        process.patient_until = if is_patient { self.now + PATIENCE_US } else { 0 };
         process.sent_index = if process.has_lost_history {
             0
         } else {
@@ -275,6 +288,17 @@ impl Simulation {
         }
     }
 
+    /// No whole frame has arrived for [`STALE_US`].
+    fn wait_or_leave(&mut self, router: usize, node: usize) {
+        let is_slow = self.is_sending(Link::Feed, node, router, self.routers[router].feed_conn);
+        if is_slow && self.now < self.routers[router].patient_until {
+            self.routers[router].patient_until = self.now + PATIENCE_US;
+        } else {
+            self.router_unsubscribe(router);
+            self.routers[router].slow_feeds += usize::from(is_slow);
+        }
+    }
+
     pub(crate) fn router_tick(&mut self, router: usize, generation: Generation) {
         if !self.routers[router].up || self.routers[router].generation != generation {
             return;
@@ -299,9 +323,8 @@ impl Simulation {
             ViewState::Current
         }));
         let frame = Rc::new(self.fleet.routers[router].frame(now));
-        let (node, conn) = (process.subscribed_to, process.feed_conn);
-        if quiet && node.is_some_and(|node| !self.is_sending(Link::Feed, node, router, conn)) {
-            self.router_unsubscribe(router);
+        if quiet && let Some(node) = process.subscribed_to {
+            self.wait_or_leave(router, node);
         }
         self.check_frame(router, &frame);
         for other in 0..self.routers.len() {

@@ -26,9 +26,10 @@ use tower::ServiceExt;
 
 use crate::metrics::{Metrics, Reason};
 
-/// A node sends a frame at least every 250 ms. After this time without a whole frame, the view is no longer current. If no part of a
-/// frame has arrived either, the stream has failed.
+/// A node sends a frame at least every 250 ms. After this time without a whole frame, the view is no longer current, and leaves the node.
 const SILENCE_MAX: Duration = Duration::from_millis(1_000);
+/// If all other nodes were too slow, the view waits for frames that arrive in parts, until none was slow for this long.
+const PATIENCE: Duration = Duration::from_secs(10);
 /// A node is stale if its last contact with a quorum is older than this.
 const STALE_MS: u64 = 1_000;
 /// How long a stale node is kept once all nodes were found stale, before the others are tried again.
@@ -269,6 +270,8 @@ enum FeedError {
     Closed,
     #[error("nothing arrived for {} ms", SILENCE_MAX.as_millis())]
     Silent,
+    #[error("only a part of a frame arrived within {} ms", SILENCE_MAX.as_millis())]
+    Slow,
     #[error("the node's last contact with a quorum was {0} ms ago")]
     Stale(u64),
     #[error("the node lacks what the view has, and no quorum confirms its state")]
@@ -289,6 +292,7 @@ impl FeedError {
             Self::Broken(_) => "broken",
             Self::Closed => "closed",
             Self::Silent => "silent",
+            Self::Slow => "slow",
             Self::Stale(_) => "stale",
             Self::Behind => "behind",
             Self::Incomplete(_) => "incomplete",
@@ -330,11 +334,18 @@ impl FeedSubscriber {
         let mut failures: u32 = 0;
         // When all nodes were last found stale.
         let mut all_stale: Option<Instant> = None;
+        // Feeds that were too slow, since the last one that lasted.
+        let mut slow_feeds: usize = 0;
         loop {
             let before = self.view.applied();
             let may_leave_stale = all_stale.is_none_or(|since| since.elapsed() > STALE_PAUSE);
             let node = self.nodes.nth(at);
-            let error = self.subscribe(&node, may_leave_stale).await;
+            let (began, is_patient) = (Instant::now(), slow_feeds + 1 >= self.nodes.count());
+            let error = self.subscribe(&node, may_leave_stale, is_patient).await;
+            if began.elapsed() > PATIENCE {
+                slow_feeds = 0;
+            }
+            slow_feeds += usize::from(matches!(error, FeedError::Slow));
             if failures < LOGGED_ROUNDS * self.nodes.count() as u32 {
                 tracing::info!(node, reason = %error, "switching to the next index node");
             } else {
@@ -370,12 +381,12 @@ impl FeedSubscriber {
     }
 
     /// Reads the feed of one node until the feed fails, or until the node is stale and `may_leave_stale` is set.
-    async fn subscribe(&self, node: &str, may_leave_stale: bool) -> FeedError {
+    async fn subscribe(&self, node: &str, may_leave_stale: bool, is_patient: bool) -> FeedError {
         let channel = match self.credentials.client_channel(node) {
             Ok(channel) => channel,
             Err(error) => return FeedError::Unreachable(error.to_string()),
         };
-        // On a slow link, one frame can take longer than `SILENCE_MAX`, and would take as long from every other node.
+        // Tells a slow link from a silent one.
         let has_bytes = &Arc::new(AtomicBool::new(false));
         let channel = channel.map_response(|response| {
             let has_bytes = Arc::clone(has_bytes);
@@ -401,14 +412,18 @@ impl FeedSubscriber {
         let subscribed = Instant::now();
         // The chunks of an incomplete snapshot.
         let mut snapshot: Vec<u8> = Vec::new();
+        let mut patient_since = is_patient.then_some(subscribed);
+        let mut is_late = false;
         loop {
             has_bytes.store(false, Ordering::Relaxed);
             let frame = match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
-                Err(_) if has_bytes.load(Ordering::Relaxed) => {
+                Err(_) if !has_bytes.load(Ordering::Relaxed) => return FeedError::Silent,
+                Err(_) if patient_since.is_none_or(|since| since.elapsed() > PATIENCE) => return FeedError::Slow,
+                Err(_) => {
+                    (patient_since, is_late) = (Some(Instant::now()), true);
                     self.view.set_state(self.view.state_without_feed(), &*self.sink);
                     continue;
                 }
-                Err(_) => return FeedError::Silent,
                 Ok(Err(status)) => return FeedError::Broken(cause_of(&status)),
                 Ok(Ok(None)) => return FeedError::Closed,
                 Ok(Ok(Some(frame))) => frame,
@@ -416,16 +431,19 @@ impl FeedSubscriber {
             if let Err(error) = self.on_frame(node, &frame, &mut snapshot).await {
                 return error;
             }
-            if snapshot.is_empty() {
+            // Neither a late frame nor a part of a snapshot makes the view current.
+            let is_fresh = !std::mem::take(&mut is_late) && snapshot.is_empty();
+            if is_fresh {
                 self.view.record_frame(&frame);
+            }
+            if snapshot.is_empty() {
                 self.view.skip_to(frame.applied_index);
             }
             if let Some(v1::feed_frame::Frame::Soft(frames)) = frame.frame {
                 self.sink.on_frames(frames);
             }
             if frame.quorum_age_ms <= STALE_MS {
-                // The view isn't current before a snapshot is complete.
-                if snapshot.is_empty() && self.view.applied() > 0 {
+                if is_fresh && self.view.applied() > 0 {
                     if !frame.is_behind && !self.view.has_caught_up.swap(true, Ordering::AcqRel) {
                         self.view.configuration_changed.notify_one();
                     }

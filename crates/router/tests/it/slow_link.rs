@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use cairn_router::Config;
+use cairn_router::{Config, Running};
 use cairn_testkit::http::scrape;
+use cairn_testkit::index::Index;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::cluster::TestCluster;
+use super::cluster::{TestCluster, status_when};
 
 const BYTES_PER_S: f64 = 64_000.0;
 
@@ -26,33 +27,75 @@ async fn relay(router: TcpStream, node: String, mut limit: usize) -> std::io::Re
     Ok(())
 }
 
-#[tokio::test]
-async fn router_awaits_a_slow_frame_and_leaves_a_silent_one() {
-    let cluster = TestCluster::start(1).await;
-    // The snapshot is one frame, and takes over two seconds.
-    for prompt in 0..20 {
-        let tokens = Vec::from_iter((0..16_000).map(|at| prompt + at));
-        cluster.index.store(&cluster.workers[0], &tokens, "");
-    }
-    let mut snapshot = Vec::new();
-    cairn_index::codec::encode_snapshot(&cluster.index.world.lock().state, &mut snapshot).unwrap();
-    assert!(snapshot.len() as f64 > 2.0 * BYTES_PER_S, "{}", snapshot.len());
-
+/// The address of a slow link to the node. Its first connection falls silent after `limit` bytes.
+async fn slow_link(node: &Index, mut limit: usize) -> String {
     let link = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let config = Config {
-        index: vec![link.local_addr().unwrap().to_string()],
-        ..cluster.config()
-    };
-    let node = cluster.index.url().replace("http://", "");
+    let (address, node) = (link.local_addr().unwrap(), node.url().replace("http://", ""));
     tokio::spawn(async move {
-        // The first connection fails in the middle of the snapshot.
-        let mut limit = 40_000;
         while let Ok((router, _)) = link.accept().await {
             tokio::spawn(relay(router, node.clone(), std::mem::replace(&mut limit, usize::MAX)));
         }
     });
+    address.to_string()
+}
 
-    let running = cluster.router_with(config).await;
-    let silences = scrape(running.addr, "cairn_router_view_switches_total{reason=\"silent\"}").await;
-    assert!(silences >= 1.0);
+/// Commits one entry that takes over two seconds on a slow link, also as a snapshot.
+fn store_much(cluster: &TestCluster) {
+    let tokens = Vec::from_iter(0..320_000);
+    cluster.index.store(&cluster.workers[0], &tokens, "");
+    let mut snapshot = Vec::new();
+    cairn_index::codec::encode_snapshot(&cluster.index.world.lock().state, &mut snapshot).unwrap();
+    assert!(snapshot.len() as f64 > 2.0 * BYTES_PER_S, "{}", snapshot.len());
+}
+
+async fn switches(running: &Running, reason: &str) -> f64 {
+    let series = format!("cairn_router_view_switches_total{{reason=\"{reason}\"}}");
+    scrape(running.addr, &series).await
+}
+
+#[tokio::test]
+async fn router_catches_up_although_all_links_are_slow() {
+    let cluster = TestCluster::start(1).await;
+    store_much(&cluster);
+    let second = cluster.index.second_node().await;
+    // The first connections fail in the middle of the snapshot.
+    let index = vec![
+        slow_link(&cluster.index, 40_000).await,
+        slow_link(&second, 40_000).await,
+    ];
+
+    let running = cluster
+        .router_with(Config {
+            index,
+            ..cluster.config()
+        })
+        .await;
+    assert!(switches(&running, "silent").await >= 1.0);
+}
+
+#[tokio::test]
+async fn router_leaves_the_only_slow_link() {
+    let cluster = TestCluster::start(1).await;
+    let (second, third) = (cluster.index.second_node().await, cluster.index.second_node().await);
+    let slow = slow_link(&cluster.index, usize::MAX).await;
+    let index = vec![slow.clone(), second.url(), third.url()];
+    let running = cluster
+        .router_with(Config {
+            index,
+            ..cluster.config()
+        })
+        .await;
+    status_when(&running, |status| {
+        let is_on_slow_link = status["view"]["node"] == slow;
+        if !is_on_slow_link {
+            second.close_streams();
+            third.close_streams();
+        }
+        is_on_slow_link
+    })
+    .await;
+
+    store_much(&cluster);
+    cluster.caught_up(&running).await;
+    assert!(switches(&running, "slow").await >= 1.0);
 }

@@ -91,9 +91,10 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
     });
     let disconnections = || {
         let page = get(&router_metrics).1;
-        let switches = |labels| metric(&page, &format!("cairn_router_view_switches_total{labels}"));
+        let switches = |labels: &str| metric(&page, &format!("cairn_router_view_switches_total{labels}"));
         // A router also leaves a node that a busy machine hasn't run for a second. Credentials have no part in that.
-        let timed = switches("{reason=\"silent\"}") + switches("{reason=\"stale\"}");
+        let timed = ["silent", "slow", "stale"].map(|reason| switches(&format!("{{reason=\"{reason}\"}}")));
+        let timed: f64 = timed.iter().sum();
         println!("the router has left {timed} slow nodes");
         let losses = metric(&get(&agent_metrics).1, "cairn_agent_index_losses_total");
         (losses, switches("") - timed)
