@@ -175,6 +175,14 @@ fn job_takes_an_engine_that_a_higher_class_cannot_use() {
     gate.assert_passes();
 }
 
+/// A large prompt has reserved an engine's memory. Of two equally long prompts, only that with the short response may pass it.
+#[test]
+fn short_response_of_a_lower_class_takes_the_memory_that_is_left_over() {
+    let mut gate = Gate::default();
+    check(&Plan::draw(552_784), &mut gate, |_| {});
+    gate.assert_passes();
+}
+
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
     let mut gate = Gate::of_search("QUEUE");

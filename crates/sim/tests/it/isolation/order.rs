@@ -11,7 +11,7 @@ use super::findings::{Findings, Rule};
 use super::loans::{is_trickle, may_wait_for_loan};
 use super::plan::{BLOCK, Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
-use super::waits::{AT_ONCE, Waits, is_as_good_as_any, may_avoid_group};
+use super::waits::{AT_ONCE, FULL_FROM, Waits, is_as_good_as_any, may_avoid_group};
 use crate::world::{Call, Engine, World, seconds};
 
 pub const OVERDUE_AFTER: Micros = seconds(30);
@@ -24,6 +24,8 @@ const OVERDUE_SHARE_MAX: f64 = 0.2;
 const LONG_PREFILL: Micros = Micros::from_ms(300);
 const PREFILLS_WAITED_MAX: u64 = 8;
 const SLACK_WAIT_MAX: Micros = Micros::from_ms(8_500);
+/// A prompt is large from this share of an engine's memory.
+const LARGE_SHARE: f64 = 0.125;
 
 #[derive(Default)]
 pub struct Order {
@@ -85,6 +87,7 @@ impl Order {
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
                 && !may_await_slack(plan, world, engine, other, call)
+                && !may_await_memory(plan, world, engine, other, call)
                 && !awaits_loan(other)
                 && !waits.is_held(world, other)
                 && is_as_good_as_any(world, &world.engines[engine], other)
@@ -158,6 +161,20 @@ fn may_await_slack(plan: &Plan, world: &World, engine: usize, call: &Call, passi
         && prefill > LONG_PREFILL
         && (would_be_stalled || is_pressed)
         && world.now.since(call.arrived) < Micros(PREFILLS_WAITED_MAX * prefill.0).min(SLACK_WAIT_MAX)
+}
+
+/// While a large prompt waits for an engine's memory, only requests that need little of it may pass (`docs/formulas.md`). Their responses
+/// count too.
+fn may_await_memory(plan: &Plan, world: &World, engine: usize, call: &Call, passing: &Call) -> bool {
+    let memory_tokens = |call: &Call| call.request.tokens + call.request.output;
+    let reserves = |other: &Call| {
+        let share = f64::from(other.request.tokens) / f64::from(plan.fleet.memory_tokens);
+        other.id != call.id
+            && other.request.claim.class >= call.request.claim.class
+            && share > LARGE_SHARE
+            && world.engines[engine].model.gauges().kv_usage + share > FULL_FROM
+    };
+    memory_tokens(call) > memory_tokens(passing) && world.waiting(call.router).any(reserves)
 }
 
 /// The engine time that the `overdue` requests may take within a window. The limit is a share of the engines' time, whether `all` requests

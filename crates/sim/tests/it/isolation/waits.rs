@@ -19,7 +19,7 @@ const LOOK_INTERVAL: Micros = Micros::from_ms(100);
 pub const AT_ONCE: Micros = Micros::from_ms(1_500);
 
 /// From this usage, a router may take an engine's KV memory for full.
-const FULL_FROM: f64 = 0.8;
+pub const FULL_FROM: f64 = 0.8;
 
 #[derive(Default)]
 pub struct Waits {
