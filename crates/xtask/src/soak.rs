@@ -99,6 +99,7 @@ impl Soak<'_> {
     fn run_parts(&self) {
         std::thread::scope(|scope| {
             scope.spawn(|| self.run_list(parts::COMPUTING, COMPUTING_AT_ONCE, Priority::Lowest));
+            self.run_list(parts::DEMANDING, 1, Priority::Normal);
             self.run_list(parts::WAITING, WAITING_AT_ONCE, Priority::Normal);
             self.run_list(parts::BUSY, BUSY_AT_ONCE, Priority::Normal);
         });

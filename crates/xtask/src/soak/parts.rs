@@ -47,11 +47,16 @@ pub const COMPUTING: &[Check] = &[
     ("plans", &["build"], Script("python3 tests/plans/speed.py recording", "python3 tests/plans/speed.py recording day")),
 ];
 
+/// These parts check SLOs on several paced engines, which need more than a core at times.
+#[rustfmt::skip]
+pub const DEMANDING: &[Check] = &[
+    ("paced-slos", PACED, Pytest("tests/paced --soak -m soak --part paced-slos")),
+    ("paced-routers", PACED, Pytest("tests/paced --soak -m soak --part paced-routers")),
+];
+
 /// These parts mostly wait, and check times that a busy neighbour would distort.
 #[rustfmt::skip]
 pub const WAITING: &[Check] = &[
-    ("paced-slos", PACED, Pytest("tests/paced --soak -m soak --part paced-slos")),
-    ("paced-routers", PACED, Pytest("tests/paced --soak -m soak --part paced-routers")),
     ("forecasts", PYTHON, Pytest("tests/field --soak -m soak --part forecasts")),
     ("reference", PYTHON, Pytest("tests/reference --soak -m soak --part reference")),
     // Two runs, because the hit rate of a single run of the policy `random` can deviate by two percentage points.
@@ -108,7 +113,7 @@ pub const ALONE: &[Check] = &[
 
 /// Every part.
 pub fn all() -> impl Iterator<Item = &'static Check> {
-    [COMPUTING, WAITING, BUSY, ALONE].into_iter().flatten()
+    [COMPUTING, DEMANDING, WAITING, BUSY, ALONE].into_iter().flatten()
 }
 
 #[cfg(test)]
