@@ -82,9 +82,9 @@ def lost_quorum(fleet: Fleet, _: Traffic) -> Symptom:
 
 
 def cut_off_router(fleet: Fleet, traffic: Traffic) -> Symptom:
-    """A router restarts, and reaches no index node. It serves with the configuration on its disk."""
+    """A router restarts after a crash, and reaches no index node. It serves with the configuration on its disk."""
     traffic.routers.remove("router-a")
-    fleet.stop("router-a")
+    fleet.kill("router-a")
     settings = fleet.settings["router-a"]
     settings["index"] = [f"https://{fleet.dead_end}"]
     Path(settings["data_dir"], "index-members").unlink(missing_ok=True)
