@@ -21,6 +21,8 @@ def isolate():
             signal.signal(number, lambda *_: None)
     # Routers download the tokenizer of a model whose name looks like one on Hugging Face. A test that wants that sets this to 0.
     os.environ["HF_HUB_OFFLINE"] = "1"
+    # Downloads fail with an OverflowError if the caller's value means "no limit".
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"
     prefixes = tuple(filter(None, Path(__file__).with_name("environment.txt").read_text().splitlines()))
     return {name: os.environ.pop(name) for name in list(os.environ) if name.upper().startswith(prefixes)}
 
